@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
-/// A job's step that moves much data, or waits for other replicas, is stuck after this.
+/// The time after which a background step that moves much data, or waits for other replicas, counts
+/// as stuck.
 pub(crate) const LONG_STEP: Duration = Duration::from_mins(15);
-/// The most that it keeps.
+/// Upper limit of the headroom: the free data blocks that a chunkserver keeps for overwrites, in
+/// bytes.
 pub const HEADROOM_BYTES_MAX: u64 = 32 << 20;
 /// Bytes per second that all rebuilds of a chunkserver fetch from others, unless configured
 /// otherwise.

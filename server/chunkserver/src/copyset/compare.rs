@@ -132,7 +132,7 @@ impl CopysetStore {
     }
 }
 
-/// Fetches a peer's digests. Gives the peer a moment to apply the entry at `index`.
+/// Fetches a peer's digests. Retries briefly until the peer has applied the entry at `index`.
 async fn ask(
     other: &impl SnapshotSource,
     request: &FetchRequest,
@@ -157,14 +157,16 @@ struct DigestPair {
     theirs: Option<u32>,
 }
 
-/// `None` if our row cannot be compared with this peer's. We had applied `applied` when we read it.
+/// Pairs our digest of a row with a peer's, or returns `None` if they cannot be compared. `applied`
+/// is our applied index at the time when we read the row.
 fn pair(
     ours: &RowDigest,
     applied: u64,
     earlier: &BTreeMap<u64, Option<u32>>,
     other: &DigestsAnswer,
 ) -> Option<DigestPair> {
-    // A row is ahead of its replica after an install, and in the middle of an entry.
+    // A row's last index can exceed its replica's applied index, after an install or while an entry
+    // is being applied.
     let is_current = other.before >= ours.last_index && applied >= ours.last_index;
     let Ok(nth) = other.rows.binary_search_by_key(&ours.key, |row| row.key) else {
         let is_covered =
@@ -180,7 +182,7 @@ fn pair(
     Some(DigestPair { ours: ours?, theirs: Some(theirs.crc?) })
 }
 
-/// Checks our rows against the answers. `peers` also counts those that gave none.
+/// Checks our rows against the peers' answers. `peers` includes the peers that did not answer.
 fn judge(
     own: &DigestsAnswer,
     history: &DigestHistory,

@@ -1,5 +1,5 @@
-//! Finds pages by their write indexes in any version. A replica that has missed a merge or a
-//! flatten has them under another key than its peers.
+//! Finds pages by their write indexes, in any version of their column. This is needed because a
+//! replica that has missed a merge or a flatten stores a page under a different key than its peers.
 //!
 //! Invariant: a page is taken only if it still has the write index that was asked for.
 
@@ -90,7 +90,7 @@ impl CopysetStore {
         Ok(repaired)
     }
 
-    /// Counts and logs a repair, and has it made durable soon.
+    /// Counts and logs a repair, and requests a checkpoint to make it durable.
     pub(super) async fn note_pages_repaired(&self, key: RowKey, pages: usize) -> Result<()> {
         if pages == 0 {
             return Ok(());

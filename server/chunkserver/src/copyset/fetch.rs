@@ -109,7 +109,7 @@ pub struct DeltaPart {
 /// Answer to [`FetchRequest::Pages`] and [`FetchRequest::Copies`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PagesAnswer {
-    /// Whether guests use the sender. Only for an install.
+    /// Whether the sender has recently served guests. Set only for an install.
     pub has_guests: bool,
     /// Microseconds that the request spent in the sender. Only for an install.
     pub service_micros: u64,
@@ -328,7 +328,8 @@ impl PagesAnswer {
 }
 
 impl RowAnswer {
-    /// No later entry has changed the row. One that is missing may have gone with any entry.
+    /// An upper bound on the index of the last entry that changed the row. For a missing row this
+    /// is the applied index, because any entry may have removed it.
     pub fn last_index(&self) -> u64 {
         if self.row.held().is_empty() { self.applied } else { self.row.last_index }
     }

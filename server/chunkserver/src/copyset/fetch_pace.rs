@@ -1,23 +1,26 @@
-//! How an install shares the network with guests: in short answers, with pauses between them.
+//! Paces a Raft snapshot install so that it shares the network with guests: it asks for small
+//! replies, and pauses between them.
 //!
-//! Invariant: without guests, or before the link is measured, nothing is held back.
+//! Invariant: the install is not slowed if no guests are active, or before the link has been
+//! measured.
 
 use ogee_common::clock::{self, Instant};
 use std::time::Duration;
 
-/// An answer occupies the link for this long, plus two round trips.
+/// Replies are sized to occupy the link for this long, plus two round trips.
 const ANSWER_TIME: Duration = Duration::from_millis(4);
 const ANSWER_PAGES_MIN: usize = 16;
-/// Installs get one in so many parts of the link's time.
+/// While guests are active, installs get `1 / LINK_PARTS` of the link's time.
 const LINK_PARTS: u32 = 3;
-/// Only a full answer measures the link, because a short one may pass as a burst.
+/// How often to request a full-size reply to measure the link. A small reply may pass as a burst,
+/// and so overstate the bandwidth.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What one install knows of the link to its sender.
 #[derive(Debug)]
 pub(super) struct FetchPace {
     pages_max: usize,
-    /// The shortest of any request.
+    /// The shortest round trip of any request so far.
     round_trip: Duration,
     /// How long a page occupies the link.
     page_time: Duration,
@@ -44,12 +47,13 @@ impl FetchPace {
         self.round_trip = self.round_trip.min(took);
     }
 
-    /// Learns from a fetch that took `transit`, without the time in the sender.
+    /// Updates the estimate from a fetch. `transit` is its duration minus the sender's service
+    /// time.
     pub(super) fn note_pages(&mut self, pages: usize, transit: Duration, has_guests: bool) {
         self.has_guests = has_guests;
         if pages == self.pages_max {
             let measured = transit.saturating_sub(self.round_trip) / count(pages);
-            // One late answer must not slow the install much.
+            // Limit the increase, so that one delayed reply does not slow the install much.
             self.page_time = match self.measured_at.replace(clock::now()) {
                 Some(_) => measured.min(self.page_time * 3 / 2 + Duration::from_micros(1)),
                 None => measured,

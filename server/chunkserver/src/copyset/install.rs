@@ -2,14 +2,15 @@
 //!
 //! A Raft snapshot at position S carries only the layers. The receiver walks through the columns
 //! and asks for a [`Delta`] of each: what has changed since it last saw them. A delta brings its
-//! columns to one exact position, S or later. Every second the receiver also asks for the columns
-//! behind it, and so follows the guests' writes without needing the sender's log.
+//! columns to one exact position, S or later. Every second the receiver also asks again for the
+//! columns that it has already copied, and so follows the guests' writes without needing the
+//! sender's log.
 //!
 //! Invariants:
 //! - A delta and its position take effect at one instant, for readers and for checkpoints. So an
 //!   install may break anywhere. The log or any other sender continues from there.
-//! - A page keeps its block unless a later entry has replaced or deleted it. That the sender
-//!   cannot read its own copy is no reason to give up ours.
+//! - A page keeps its local block unless a later entry has replaced or deleted it. In particular,
+//!   our copy is kept if the sender cannot read its own.
 //! - Cold pages are compressed before they are stored, so a copy needs no more room than its
 //!   source.
 //! - Rate limits apply only to pages from before the copy began, so guests cannot outrun it.
@@ -38,13 +39,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long the copy continues before the columns behind it follow the sender again.
+/// How long the copy runs before it pauses to update the columns that it has already copied.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
-/// Following takes at most this many times as long as the copy, so that the copy always ends.
+/// Updating copied columns takes at most this many times as long as copying new ones, so that the
+/// copy always ends.
 const FOLLOW_SHARE_MAX: u32 = 4;
 /// Runs of columns in one request. Each takes at most 15 bytes.
 const REQUEST_RUNS_MAX: usize = 2048;
-/// After waiting this long for room, the install starts again: its data may have been deleted.
+/// After waiting this long for space, the install fails and is retried, because the data that it
+/// wants may have been deleted meanwhile.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Rows that are loaded together.
 const BATCH_ROWS: usize = 256;
@@ -96,7 +99,8 @@ struct Install<'a, S> {
     source: &'a S,
     /// Every column must reach this position.
     target: LogPos,
-    /// Pages with a later write index are new writes.
+    /// The log index at which the copy began. Pages with a later write index are new writes, which
+    /// are not rate-limited.
     began_index: u64,
     /// Pages up to this write index are stored compressed.
     cold_index: u64,
@@ -112,19 +116,20 @@ enum Pass {
 
 /// How a transfer ended.
 struct Step {
-    /// The first column behind its delta.
+    /// The first column after the transfer's delta.
     end: u64,
     /// The delta was skipped for lack of these blocks.
     lacking: Option<BlockRequest>,
 }
 
-/// A delta on its way into the store.
+/// A received delta that is being prepared for the store.
 struct Draft {
-    /// A page that is still damaged in its rows has no block yet.
+    /// Pages that its rows still mark as damaged have no local block yet.
     delta: Delta,
     /// Our versions that the sender no longer has.
     removed: BTreeSet<VersionKey>,
-    /// Those of them that pass blocks on, as their merge would have.
+    /// The removed versions that pass blocks on to a newer version, as the missed merge would have
+    /// done.
     donors: BTreeSet<VersionKey>,
     donated: BlockSet,
     /// The pages that we lack.
@@ -221,14 +226,16 @@ impl<S: SnapshotSource> Install<'_, S> {
         Ok(())
     }
 
-    /// Goes through all columns once. If it had to skip some, returns the room that they need.
+    /// Goes through all columns once. If it had to skip some for lack of space, returns the request
+    /// for blocks that failed.
     async fn walk(&self) -> Result<Option<BlockRequest>, InstallError> {
         let weight = self.ask(FetchRequest::Weight(self.store.delta_request(ALL_COLUMNS))).await?;
         self.store.progress.lock().begin_walk(decode_weight(&weight)?);
         let mut rest = ALL_COLUMNS;
         let mut lacking = None;
         let mut follow_at = clock::now() + FOLLOW_INTERVAL;
-        // Our later columns may hold deleted data, which would make room.
+        // When space is short, continue as long as we have data in later columns, because their
+        // deltas may delete some of it and so make room.
         let has_any =
             |columns: &Columns| self.store.state().columns(columns.clone()).next().is_some();
         while !rest.is_empty() && (lacking.is_none() || has_any(&rest)) {
@@ -247,7 +254,7 @@ impl<S: SnapshotSource> Install<'_, S> {
         Ok(lacking)
     }
 
-    /// Brings the first of `columns` up to date, if there is room.
+    /// Brings a prefix of `columns` up to date, if there is enough space.
     async fn transfer(&self, columns: Columns, pass: Pass) -> Result<Step, InstallError> {
         let columns = self.store.state().window(&columns);
         let request = self.store.delta_request(columns);
@@ -275,7 +282,7 @@ impl<S: SnapshotSource> Install<'_, S> {
         let weight = if pass == Pass::Copy { draft.delta.weight } else { 0 };
         store.progress.lock().plan(weight, self.old_bytes(&draft.wanted));
         failpoint::hit_async("install-delta").await;
-        // All at once: two installs that each held a part could wait for each other.
+        // Allocate all blocks at once. Two installs that each held a part could deadlock.
         let fresh = match store.take_blocks(draft.wanted.len()).await {
             Err(ChunkStoreError::NoBlocks(request)) => {
                 return Ok(Step { end: columns.end, lacking: Some(request) });
@@ -334,7 +341,7 @@ impl<S: SnapshotSource> Install<'_, S> {
         Ok(delta)
     }
 
-    /// The bytes of those pages that are no new writes.
+    /// The size of those pages that were written before the copy began.
     fn old_bytes(&self, pages: &[PageId]) -> usize {
         PAGE * pages.iter().filter(|page| page.write_index <= self.began_index).count()
     }
@@ -363,7 +370,8 @@ impl<S: SnapshotSource> Install<'_, S> {
         if answer.pages.len() != pages.len() {
             return Err(ChunkStoreError::Fetch { what: "pages" }.into());
         }
-        // What is bad there may be good here, such as the source of a missed flatten.
+        // For pages that the sender cannot read, look for a local copy in another version, such as
+        // the source of a flatten that this replica missed.
         let all = pages.iter().copied().zip(&mut answer.pages);
         let (missing, gaps): (Vec<_>, Vec<_>) = all.filter(|(_, sent)| sent.is_none()).unzip();
         if !sim::injected(InjectedBug::InstallDropsGoodPages) {
@@ -375,7 +383,8 @@ impl<S: SnapshotSource> Install<'_, S> {
     }
 }
 
-/// Neither injected bug would hurt an install that fetches only what has changed.
+/// Whether an injected bug is active that shows only if the install fetches all data, and not just
+/// the changes.
 fn has_bug_of_fetching_everything() -> bool {
     sim::injected(InjectedBug::InstallDropsGoodPages)
         || sim::injected(InjectedBug::TrimDuringInstall)
@@ -421,8 +430,8 @@ impl CopysetStore {
         Ok(found)
     }
 
-    /// Drops what a delta says about columns that are newer here. Returns the versions to remove.
-    /// If those are many, the delta ends earlier.
+    /// Drops the parts of a delta for columns that are already up to date here, and returns the
+    /// local versions to remove. If there are many, it shortens the delta.
     fn narrow(&self, delta: &mut Delta, columns: &Columns) -> BTreeSet<VersionKey> {
         let state = self.state();
         let is_behind = |chunk| state.position_of(chunk) < Some(delta.pos);
@@ -449,10 +458,12 @@ impl CopysetStore {
         removed
     }
 
-    /// Gives a delta's pages the blocks that we have of them, and lists the others.
+    /// Reuses local blocks for the pages of a delta that this replica already has, and lists the
+    /// pages that must be fetched.
     async fn draft(self: &Arc<Self>, mut delta: Delta, columns: &Columns) -> Result<Draft> {
         let removed = self.narrow(&mut delta, columns);
-        // A page is in its own row already, or in an older version that was merged away.
+        // A local copy of a page is either in the same row, or in an older version that the sender
+        // has merged away.
         let holders = |key: RowKey| {
             let older = removed.range(..key.version).rev();
             let merged = older.take_while(move |other| other.at == key.version.at);
@@ -512,7 +523,8 @@ impl CopysetStore {
         }
     }
 
-    /// Brings `columns` to the position of a draft, which has filled `fresh` except for `unused`.
+    /// Applies a draft, which brings `columns` to its position. The fetched pages are in the blocks
+    /// of `fresh`; `unused` lists the blocks that were left over.
     async fn apply_draft(
         self: &Arc<Self>,
         draft: Draft,

@@ -29,7 +29,8 @@ impl CopysetStore {
             .await
     }
 
-    /// Settles the pages of a loaded row that a peer's answer proves.
+    /// Settles the unsettled pages of a loaded row from a peer's answer, if that answer is known to
+    /// describe the same log state.
     pub(super) fn settle(
         &self,
         _guard: &WriteGuard<'_>,
@@ -43,7 +44,8 @@ impl CopysetStore {
             && state.may_rewrite()
             && peer.applied >= ours.inherited_index
             && state.applied_index() >= peer.last_index()
-            // A merge that only one side has made would have moved pages into the row or out of it.
+            // Both sides must have the same versions, because a merge that only one has applied
+            // would have moved pages into or out of the row.
             && state.seqs_up_to(key.version) == peer.seqs;
         if is_proved {
             let mut outdated = vec![];
@@ -55,7 +57,8 @@ impl CopysetStore {
         }
     }
 
-    /// Returns whether a row is settled now, as far as any replica can do that.
+    /// Tries to settle all pages of a row. Returns true if that succeeded, or if no replica can
+    /// settle the rest.
     async fn settle_row(
         self: &Arc<Self>,
         key: RowKey,
@@ -73,8 +76,9 @@ impl CopysetStore {
     /// Serves a client's page map request. The caller has just taken a read barrier on this
     /// replica, and `others` are all other voters. Never returns [`ReadError::Corrupt`].
     ///
-    /// A lazy restore skips the pages that the map shows. So the map shows an unsettled page only
-    /// if no replica can settle it.
+    /// A lazy restore does not fetch the pages that the map shows as present, so a wrong guess
+    /// would leave a page missing. The map therefore shows an unsettled page only if no replica can
+    /// settle it.
     pub async fn page_map(
         self: &Arc<Self>,
         header: &PageMapHeader,
@@ -96,8 +100,9 @@ impl CopysetStore {
         }
     }
 
-    /// Repairs the lost rows that a merge would read. Returns whether the leader may propose it.
-    /// A replica that has lost either row of a merge has lost both afterwards.
+    /// Repairs the lost rows that a merge would read, and returns whether the leader may propose
+    /// the merge. This comes first because on a replica that has lost the source or the target row,
+    /// the merge spreads the loss to the pages of both.
     pub async fn prepare_merge(
         self: &Arc<Self>,
         header: &MergeHeader,

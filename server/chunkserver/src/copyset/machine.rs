@@ -31,7 +31,8 @@ use std::sync::atomic::Ordering;
 /// The reply to a command that was not refused.
 const ADMITTED: &[u8] = &Status::Ok.code().to_le_bytes();
 
-/// The one column whose data a command changes. A deletion of layers can safely be repeated.
+/// The column whose data a command changes, if any. A deletion of layers affects all columns but
+/// has none here, because it is safe to repeat.
 const fn column_of(command: &Command) -> Option<ChunkIndex> {
     match command {
         Command::Write(WriteHeader { at, .. }, _) | Command::Zero(ZeroHeader { at, .. }) => {
@@ -74,12 +75,14 @@ impl CopysetMachine {
         loop {
             let guard = self.store.write_lock.lock().await;
             match self.execute(&guard, pos, &command, shadow.as_ref()).await {
-                // Only the admission has had an effect, and it has none the second time.
+                // Retrying is safe: only the admission has had an effect so far, and it is
+                // idempotent.
                 Err(ChunkStoreError::NoBlocks(request)) => {
                     drop(guard);
                     self.store.wait_for_blocks(request).await?;
                 }
-                // Under the lock, so that a checkpoint gets the effects with their position.
+                // Advance the applied position under the lock, so that a checkpoint never sees an
+                // entry's effects without its position.
                 reply => return reply.inspect(|_| self.store.state().note_applied(pos)),
             }
         }
@@ -103,7 +106,7 @@ impl CopysetMachine {
             store.process().guests.served();
             store.process().neighbours.note(at.layer, at.epoch, clock::now());
         }
-        // An install may have brought the entry's effects already.
+        // Skip the entry if a Raft snapshot install has already fetched its effects.
         if column_of(command)
             .is_some_and(|chunk| store.state().recovery.ahead.of(chunk) >= Some(pos))
         {
@@ -112,7 +115,8 @@ impl CopysetMachine {
         match command {
             Command::Write(header, data) => match shadow {
                 Some(shadow) => store.apply_shadow(guard, shadow).await?,
-                // Into the write buffer, without a flush: until a checkpoint the log has the data.
+                // The data goes to the write buffer without a flush, because the log keeps it until
+                // the next checkpoint.
                 None => store.write(guard, pos.index, header, data).await?,
             },
             Command::Zero(header) => store.zero(guard, pos.index, header).await?,
@@ -186,7 +190,8 @@ impl CopysetMachine {
     }
 
     async fn apply_entry(&self, entry: ApplyEntry) -> Result<Bytes> {
-        // The log must pass through the newest installed position. Otherwise it is another history.
+        // The log must contain the newest position that an install has fetched. If it skips that
+        // position, the installed data came from a different history.
         if self.ahead().is_some_and(|installed| entry.pos > installed) {
             return Err(self.store.diverged());
         }
@@ -305,7 +310,8 @@ impl StateMachine for CopysetMachine {
         Some(Box::pin(async move {
             let done = match begun {
                 Some(begun) => begun.finish().await,
-                // It then covers more entries. They must not wait for another task's checkpoint.
+                // A checkpoint could not begin at once. Run it later, when it covers more entries,
+                // so that those need not wait for another task's checkpoint.
                 None => store.checkpoint().await,
             };
             done.map_err(|e| StateMachineError { verb, source: Box::new(e) })

@@ -2,8 +2,8 @@
 //!
 //! The replica asks all peers for the bad pages of a *row* (256 pages of one version). A copy
 //! counts if it has the same write index ([`crate::store::row`]), however far the peer lags. The
-//! checksum alone cannot tell an old copy: all pages that end in their own CRC32C have the same
-//! one.
+//! checksum alone cannot identify an outdated copy, because different pages can share it: for
+//! example, all pages that end in their own CRC32C do.
 //!
 //! A peer is *in step* if each side has applied the other's last change to the row. If such a peer
 //! has no good copy, it will never get one from the log.
@@ -62,7 +62,8 @@ const QUIESCE_MAX: Duration = Duration::from_secs(1);
 
 /// The longest pause between background attempts at a row that waits for a peer or for room.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(8);
-/// The same for a row that no peer can help with. Each attempt reads bad sectors on every disk.
+/// The longest pause for a row that no peer can repair. It is long because each attempt may read
+/// bad sectors on every disk.
 const LOST_PAUSE_MAX: Duration = Duration::from_secs(300);
 
 /// How the repair of a page ended.
@@ -74,7 +75,7 @@ pub enum RepairOutcome {
     OutOfStep,
     /// A peer is missing, or this replica cannot be written now.
     Postponed,
-    /// All peers have answered, and no copy can be proved right.
+    /// All peers have answered, and none has a copy that is known to be correct.
     Lost,
 }
 
@@ -96,18 +97,18 @@ struct OwnRow {
 }
 
 impl OwnRow {
-    /// Whether the peer has said all that it will ever know of our bad pages.
+    /// Whether the peer's answer is final for our bad pages, so that asking again cannot help.
     fn is_in_step(&self, peer: &RowAnswer) -> bool {
         let is_level = peer.applied >= self.row.last_index && self.applied >= peer.last_index();
         self.bad.iter().all(|page| match (self.row.write_index(page), peer.row.write_index(page)) {
             _ if self.row.unsettled().contains(page) => peer.row.unsettled().contains(page),
-            // It has kept the right block, and will learn that from us.
+            // The peer has the right block but has not settled it yet. It will do so from our row.
             (Some(ours), Some(theirs)) if theirs == ours | UNSETTLED => false,
             (ours, theirs) => ours == theirs || is_level,
         })
     }
 
-    /// The right content of a bad page of the row, if a peer has sent it.
+    /// The correct content of a bad page, if a peer has sent a copy with the same write index.
     fn proven<'a>(&self, page: u32, peers: &'a [Peer]) -> Option<NewPage<'a>> {
         let write_index =
             self.row.write_index(page).filter(|write_index| *write_index < UNSETTLED)?;
@@ -117,13 +118,14 @@ impl OwnRow {
             (PageState::Data { crc, .. }, _) => {
                 peer.page(page).filter(|bytes| crc32c(bytes) == crc).map(NewPage::of)
             }
-            // We could not tell that a part of zeros was zeroed.
+            // The entry zeroed part of a page that already read as zeros. Our copy was unreadable
+            // then, so we marked the page as damaged.
             (_, PageState::Zero) => Some(NewPage::Zero),
             _ => peer.page(page).map(NewPage::of),
         })
     }
 
-    /// What it means if these peers prove nothing about a page.
+    /// The outcome for a page of which these peers have sent no correct copy.
     fn outcome_without_proof(&self, peers: &[Peer]) -> RepairOutcome {
         let ready = || peers.iter().filter_map(|p| p.answer.as_ref());
         if !ready().all(|peer| self.is_in_step(peer)) {
@@ -148,7 +150,8 @@ impl CopysetStore {
         for _ in 0..READ_REPAIRS_MAX {
             let read = self.read(header).await;
             let Err(ReadError::Corrupt { page, version, .. }) = read else { return read };
-            // Clients retry. Without a limit, their reads would pile up behind a repair that waits.
+            // Limit the wait, because clients retry and their reads would pile up behind a blocked
+            // repair.
             let exclusive = tokio::time::timeout(BUSY_READ_WAIT, self.repairing.lock()).await;
             let exclusive = exclusive.map_err(|_| ReadError::NotReady)?;
             let mut outcome = self.repair_locked(&exclusive, version, page, others).await;
@@ -156,7 +159,8 @@ impl CopysetStore {
                 let row = version.row(row_of(page).0);
                 self.state().quiesced = Some((row, clock::now() + QUIESCE_MAX));
                 outcome = self.repair_locked(&exclusive, version, page, others).await;
-                // If the peers are slow, the writes stay back for the client's next attempt.
+                // If the peers are still behind, keep holding back writes for the client's next
+                // attempt.
                 if !matches!(outcome, Ok(RepairOutcome::OutOfStep)) {
                     self.state().quiesced = None;
                 }
@@ -242,7 +246,8 @@ impl CopysetStore {
             }
             requests.push(ask(nth, true));
         }
-        // A peer on the other side of a merge or a flatten has the page in another version.
+        // A peer that is ahead of or behind us by a merge or a flatten has the page in another
+        // version, so search by write index.
         for (other, peer) in others.iter().zip(&peers) {
             if outcome == RepairOutcome::OutOfStep && peer.answer.is_some() {
                 match self.repair_by_write_index(key, asked, other).await {
@@ -266,7 +271,7 @@ impl CopysetStore {
         }
     }
 
-    /// Fetches a peer's row. Without it a repair is postponed, and its caller reports that.
+    /// Fetches a peer's copy of a row. Returns `None` on failure, which postpones the repair.
     pub(super) async fn ask(
         &self,
         other: &impl SnapshotSource,
@@ -284,8 +289,8 @@ impl CopysetStore {
         answer.ok()
     }
 
-    /// Rewrites all bad pages in the row of `page` whose content the peers prove. Returns the
-    /// outcome for `page`.
+    /// Rewrites all bad pages in the row of `page` for which a peer has sent the correct content.
+    /// Returns the outcome for `page`.
     async fn repair_from_peers(
         self: &Arc<Self>,
         version: VersionKey,
@@ -437,8 +442,9 @@ impl CopysetStore {
         for (page, source) in read.bad_pages(first_page(key.row)) {
             self.report_damage(&source, key.version.at.chunk.0, page);
         }
-        // A repair reads the whole row and tries all its bad pages. One for each page would hold up
-        // the event loop for long. After a failure, another would find the same.
+        // One repair tries all bad pages of the row, so do not start another for pages that it has
+        // fixed: that would block the event loop for too long. Stop after a failure, because
+        // another attempt would fail the same way.
         let mut still_bad = read.bad.clone();
         let mut has_failed = false;
         for (page, source) in read.bad_pages(first_page(key.row)) {
@@ -451,7 +457,8 @@ impl CopysetStore {
             let repaired = !still_bad.contains(&in_row);
             done.repaired += u32::from(repaired);
             if !repaired && source.address().is_none() {
-                // Status has it, and there may be millions.
+                // Do not log pages that were already marked as damaged. Status reports them, and
+                // there may be millions.
                 continue;
             }
             tracing::warn!(
@@ -473,8 +480,8 @@ impl CopysetStore {
         Ok(Some(done))
     }
 
-    /// Reads a row from the device. If no page is bad, the result has only those with data: the
-    /// zeros between them would be most of the work on a thin volume.
+    /// Reads and verifies a row from the device. If no page is bad, the result omits the pages that
+    /// read as zeros, because on a thin volume they would be most of the work.
     pub(super) async fn verify_row(self: &Arc<Self>, key: RowKey) -> Result<PagesRead> {
         self.evict(key).await?;
         let view = ChunkView::Version(key.version);

@@ -1,8 +1,10 @@
-//! Before a replica is deleted, a member that stays reads its own pages, and repairs the bad ones
-//! from the leaving replica (`docs/internals/index-damage.md`).
+//! Ensures that deleting a replica does not delete the last good copy of a page. Before the
+//! deletion, a remaining member verifies its own pages, and repairs the bad ones from the leaving
+//! replica (`docs/internals/index-damage.md`).
 //!
-//! Invariant: once the member has answered for a row, it durably holds every page of it that the
-//! leaving replica could prove. Pages only move to later rows, so one pass in order misses none.
+//! Invariant: once the member has answered for a row, it durably holds every page of that row for
+//! which the leaving replica had a verifiably correct copy. Pages move only to rows that sort
+//! later, so one pass in order misses none.
 
 use crate::store::error::{ChunkStoreError, Result};
 use crate::store::key::pages_of_row;
@@ -16,20 +18,22 @@ use ogee_raft::api::SnapshotSource;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Under this key, no other fetch message passes the checksum.
+/// The checksum key of retirement messages. Other fetch messages use a different key, so they never
+/// decode as one of these.
 const KEY: &[u8] = b"retirement";
 /// A member answers after this time, or after this many rows.
 const STEP_TIME: Duration = Duration::from_millis(500);
 const STEP_ROWS: usize = 256;
 
-/// Asks a member to make sure that it does not need a leaving replica for some more rows.
+/// Asks a member to verify its next rows, and to repair their bad pages from a leaving replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetirementRequest {
     /// The leaving replica.
     pub replica: ReplicaId,
     /// Its chunkserver.
     pub process: u32,
-    /// Its applied index. A member that lags would not know all rows.
+    /// The leaving replica's applied index. The member must catch up first, or it would not know
+    /// all rows.
     pub applied: u64,
     /// Look only at the rows that await repair.
     pub known_damage_only: bool,
@@ -61,7 +65,7 @@ impl RetirementRequest {
         seal_with(body, self.after)
     }
 
-    /// `None` for any other message.
+    /// Decodes a request. Returns `None` for any other message.
     pub fn decode(message: &[u8]) -> Option<Self> {
         let take = |fields: &mut FieldReader<'_>| {
             Ok(Self {
@@ -75,8 +79,8 @@ impl RetirementRequest {
         unseal("retirement", KEY, message, take).ok()
     }
 
-    /// Takes a member through its rows. Returns whether it got to the end. If not, another call
-    /// continues where this one stopped.
+    /// Sends requests until the member has verified all its rows, and returns whether it has. After
+    /// a failure, another call continues where this one stopped.
     pub async fn complete(&mut self, member: &impl SnapshotSource) -> bool {
         while let Ok(answer) = member.fetch(self.encode()).await {
             match unseal("retirement", KEY, &answer, take_row) {
@@ -110,7 +114,8 @@ impl CopysetStore {
                 break;
             }
         }
-        // A repair is not in the log. It has asked for a checkpoint, which may be running.
+        // Repairs are not logged, so make them durable before answering. The checkpoint that a
+        // repair requested may already be running, so also wait for that.
         if self.state().checkpoint_wanted_since.is_some() {
             self.checkpoint().await?;
         }

@@ -40,9 +40,9 @@
 //!
 //! ## Chunk lists
 //!
-//! A chunk list names the chunks that have a newer version. It reads no row. Entries are applied
-//! during its walk, so it visits the oldest ancestor first: a flatten copies pages only to nearer
-//! layers, and their source goes only after that.
+//! A chunk list names the chunks that have a newer version, without reading any row. Entries are
+//! applied during the walk, so it visits the oldest ancestor first. That misses nothing, because a
+//! flatten copies pages only to nearer layers, and their source is deleted only afterwards.
 //!
 //! # Fetches
 //!
@@ -400,8 +400,9 @@ impl CopysetStore {
         list
     }
 
-    /// The first chunks, from that of the view on, that may have changed after `since`. Without
-    /// it, those that hold a page. Refuses a moment that the view does not see.
+    /// Lists the first chunks, starting at the view's chunk, that may have changed after `since`.
+    /// If `since` is `None`, it lists the chunks that hold any page. Refuses a `since` that is not
+    /// in the view's history.
     pub async fn chunk_list_of(
         &self,
         view: &ChunkView,
@@ -572,7 +573,8 @@ impl CopysetStore {
         Ok(sources.into_iter().enumerate().map(page).collect())
     }
 
-    /// A row as it is between two entries, with those of the `wanted` pages that are good.
+    /// Reads a row under the write lock, so that it matches one log position, together with those
+    /// `wanted` pages that pass their checksum.
     async fn row_now(self: &Arc<Self>, key: RowKey, wanted: PageSet) -> Result<RowAnswer> {
         let chunk = key.version.at.chunk;
         let guard = self.write_lock.lock().await;

@@ -21,7 +21,8 @@ use std::path::{Path, PathBuf};
 pub struct ChunkserverConfig {
     /// Where everything is kept. Empty at the first start.
     pub data_dir: PathBuf,
-    /// A missing `data_dir` means that the disk is not there, so only `--new-disk` creates it.
+    /// If true, a missing `data_dir` is taken to mean that the disk is not mounted, and only
+    /// `--new-disk` creates it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub require_data_dir: bool,
     /// Address that clients and other chunkservers connect to for data. Must not be a wildcard.
@@ -47,7 +48,8 @@ pub struct ChunkserverConfig {
     /// smaller of 1 GiB and 5 %).
     #[serde(default)]
     pub reserve_bytes: Option<u64>,
-    /// MiB of page metadata kept in memory (default 256). Each written TiB has 1.5 to 3.5 GiB.
+    /// MiB of page metadata kept in memory (default 256). Each TiB of written data has 1.5 to 3.5
+    /// GiB of such metadata.
     #[serde(default = "number::<256>")]
     pub metadata_cache_mib: u32,
     /// Writes of at least this many KiB go straight to data blocks and the log keeps only a

@@ -93,7 +93,8 @@ impl MdsChannel {
     fn client(&self, addr: &Address) -> Result<MdsStub, Status> {
         let channel = channel(&self.network, &addr.to_string(), CALL_TIMEOUT);
         channel
-            // A reply lists the pending tasks. If it were refused as too long, none would ever end.
+            // Do not limit the reply size. Replies list the pending tasks, so if one were refused
+            // as too long, no task would ever finish and shorten the list.
             .map(|channel| MdsStub::new(channel).with_unlimited_replies())
             .ok_or_else(|| Status::invalid_argument(format!("invalid address {addr}")))
     }

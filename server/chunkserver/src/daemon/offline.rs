@@ -1,6 +1,7 @@
 //! [`OfflineStore`]: the data directory of a stopped chunkserver, for `ogee admin check-disk`.
 //!
-//! Invariant: it creates no part of a data directory, because a new part would hide a loss.
+//! Invariant: it never creates a missing part of a data directory, because that would hide the
+//! loss.
 
 use super::disk::damage::{self, Rescuer};
 use super::disk::superblock::Superblock;

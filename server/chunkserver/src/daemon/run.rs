@@ -50,8 +50,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Size of a chunkserver's arena for large frames, which its log caches and queues. A huge page of
-/// it takes no memory once all of it has been free for two seconds.
+/// Size of a chunkserver's arena for large frames, which must hold what the log caches and queues.
+/// Each huge page of the arena is returned to the kernel once it has been unused for two seconds.
 const FRAME_ARENA_BYTES: usize = WAL_CACHE_BYTES + WAL_QUEUE_BYTES_MAX;
 /// Least free data blocks that a chunkserver keeps for overwrites, in bytes. It aims at half of
 /// its space reserve.
@@ -117,13 +117,15 @@ struct Process {
 }
 
 impl Process {
-    /// Sets `monitor` before it touches the disk.
+    /// Starts the chunkserver. Sets `monitor` before touching the disk, so that a failure or hang
+    /// during startup can be reported.
     async fn start(
         config: &ChunkserverConfig,
         options: StartOptions,
         monitor: &OnceLock<Arc<DiskMonitor>>,
     ) -> Result<Self, DaemonError> {
-        // Before recovery frees large blocks: the allocator would reuse them, and zero the whole.
+        // Allocate the arena before log recovery frees its large buffers. Otherwise the allocator
+        // would reuse that memory and have to zero the whole arena.
         use_frame_arena(|| ogee_disk::huge_pages(FRAME_ARENA_BYTES));
         let path = config.data_dir.clone();
         let addr = config.listen.wait_until_local().await;
@@ -284,7 +286,7 @@ impl Process {
             }
         };
         let outcome = outcome.map_err(DaemonError::with_advice);
-        // The shutdown may hang on the disk.
+        // Report the outcome first, because the shutdown may hang on the disk.
         control.monitor.end(outcome.as_ref().err());
         store.stop_waiting();
         tasks.shutdown().await;
@@ -301,7 +303,7 @@ impl Process {
     }
 }
 
-/// Opens the chunk store, with the blocks reserved that the log refers to.
+/// Opens the chunk store, and reserves the data blocks that the log's entries refer to.
 async fn open_chunk_store(
     config: &ChunkserverConfig,
     dir: &DataDir,
@@ -370,7 +372,7 @@ struct OpenDisk {
     witness: Arc<MetadataWitness>,
     meta: Arc<dyn MetaStore>,
     wal: Wal,
-    /// `None` in a simulation: the real file system does not follow from the seed.
+    /// `None` in a simulation, because the real file system's free space is not deterministic.
     ballast: Option<Ballast>,
 }
 
@@ -392,7 +394,8 @@ async fn open_and_listen(
     let is_vacant = DataDir::is_vacant(&path);
     let mut listener = None;
     if is_vacant {
-        // The folder is not touched before the MDS agrees: a disk may have to be mounted there.
+        // Do not touch the folder before the MDS agrees, because it may be the mount point of a
+        // missing disk.
         listener = Some(listen().await?);
         Registration::new(config, options.clone(), &fresh, mds.clone()).ask_for_new().await?;
     }
@@ -422,7 +425,8 @@ async fn open_and_listen(
         require_stores(&dir).map_err(|e| Kind::DataDir.error("use data directory", &path, e))?;
     }
     monitor.opened(superblock.id.0, registration.incarnation(), dir.data_counters().clone());
-    // Opening the replicas may take long, and guests of this host can use the others meanwhile.
+    // Report readiness to systemd now, because opening the replicas may take long and this host's
+    // guests can use other chunkservers meanwhile.
     notify_ready();
     let (meta, wal) = open_stores(&dir, &path).await?;
     if is_new {

@@ -1,4 +1,5 @@
-//! [`Allocator`]: which data blocks are in use, and which to hand out next. Pure.
+//! [`Allocator`] tracks which data blocks are in use and chooses the next ones to allocate. It does
+//! no IO.
 //!
 //! It fills one slab at a time, and then turns to the emptiest. Small and large requests fill
 //! different slabs if they can, so that single pages do not break up the long runs.
@@ -22,13 +23,14 @@ pub(crate) struct Allocator {
     slabs: BTreeMap<u64, Box<SlabBits>>,
     /// The slabs that are neither full nor victims, as (used blocks, number).
     by_use: BTreeSet<(u64, u64)>,
-    /// Those of them with a large gap, as ([`SlabBits::longest_gap`], number).
+    /// The slabs of `by_use` that have a large gap, as ([`SlabBits::longest_gap`], number).
     by_gap: BTreeSet<(u64, u64)>,
-    /// None of them is empty.
+    /// The slabs that the cleaner is emptying. A slab leaves this set as soon as it is empty.
     victims: BTreeSet<u64>,
     /// The used blocks of the victims.
     victim_blocks: u64,
-    /// The blocks that the cleaner copies, except those that were freed meanwhile.
+    /// The source blocks of the cleaner's current move. Freeing a block removes it from this set,
+    /// which tells the cleaner that its copy is out of date.
     pub(crate) watched: BlockSet,
     /// Slab numbers below `end` that are not in `slabs`.
     holes: BTreeSet<u64>,
@@ -61,7 +63,7 @@ impl Allocator {
         self.free_blocks() + self.victim_blocks - self.victim_slabs() * SLAB_BLOCKS
     }
 
-    /// Those of them that share their slab with used blocks.
+    /// The available blocks that lie in partly used slabs.
     pub(crate) fn gap_blocks(&self) -> u64 {
         self.available_blocks() - self.empty_slabs * SLAB_BLOCKS
     }
@@ -93,7 +95,8 @@ impl Allocator {
         self.victims.contains(&(block / SLAB_BLOCKS))
     }
 
-    /// Makes the emptiest slab with data a victim, if it has at most `used_max` blocks.
+    /// Marks the emptiest non-empty slab as a victim, if it has at most `used_max` used blocks.
+    /// Returns whether there was such a slab.
     pub(crate) fn add_victim(&mut self, used_max: u64) -> bool {
         let Some(&(_, slab)) = self.by_use.range((1, 0)..(used_max + 1, 0)).next() else {
             return false;
@@ -195,8 +198,8 @@ impl Allocator {
         (block_count(&gap) >= blocks).then(|| self.take(&gap, blocks))
     }
 
-    /// Takes blocks outside the victims for runs of these lengths; `None` if there are too few.
-    /// Large runs stay whole if they can. The others fill gaps.
+    /// Allocates blocks outside the victims for runs of these lengths, or returns `None` if there
+    /// are too few. Large runs stay contiguous where possible, and small runs fill existing gaps.
     pub(crate) fn allocate_tightly(&mut self, runs: &[u64]) -> Option<Vec<Extent>> {
         if runs.iter().sum::<u64>() > self.available_blocks() {
             return None;
@@ -235,7 +238,8 @@ impl Allocator {
         self.gap_in(*slab, blocks)
     }
 
-    /// Fills one slab to the last block, so that it does not become a victim later.
+    /// Returns the next gap for the cleaner to fill. It fills one slab completely before it turns
+    /// to the next, so that the slab does not become a victim later.
     fn gap_to_plug(&mut self) -> Option<Extent> {
         let gap = self.plugged.and_then(|slab| self.gap_in(slab, 1)).or_else(|| {
             let (_, slab) = self.by_use.range((1, 0)..).next().or(self.by_use.first())?;

@@ -1,9 +1,11 @@
-//! Where a copyset waits: for free blocks, for room in the write buffer, and for a full disk.
+//! Backpressure: makes a copyset wait when free blocks, write buffer space or disk space run out.
 //!
 //! A committed entry cannot be refused. So the leader does not propose new data while
-//! [`CopysetStore::space_state`] is `Full`, and a follower does not append it ([`super::room`]).
-//! If an entry still finds no room, its copyset stalls, keeps serving reads, and resumes by itself.
-//! Invariant: nobody waits here with the write lock, so that checkpoints can free blocks meanwhile.
+//! [`CopysetStore::space_state`] is `Full`, and a follower does not append it ([`super::room`]). If
+//! an entry still finds no room, its copyset stalls, keeps serving reads, and resumes by itself.
+//!
+//! Invariant: no task waits here while it holds the write lock, because checkpoints need that lock
+//! to free blocks.
 
 use super::block_pool::BlockRequest;
 use super::copyset_store::CopysetStore;
@@ -12,10 +14,10 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Times `WRITEBACK_BYTES` that may wait in the write buffer; then the next entry waits too.
+/// Applying entries pauses when the write buffer holds this many times `writeback_bytes`.
 const WRITEBACK_LAG_MAX: usize = 16;
 
-/// Counts a task as stalled while it lives.
+/// Counts a task as stalled until the guard is dropped.
 struct StallGuard<'a>(&'a AtomicUsize);
 
 impl<'a> StallGuard<'a> {
@@ -37,7 +39,7 @@ impl CopysetStore {
         self.stalled.load(Ordering::Relaxed) > 0
     }
 
-    /// Makes all that waits for a full disk fail, now and later, so that the replica can close.
+    /// Fails all current and future waits for disk space, so that the replica can close.
     pub fn stop_waiting(&self) {
         self.is_closing.store(true, Ordering::Relaxed);
     }
@@ -62,7 +64,8 @@ impl CopysetStore {
         }
     }
 
-    /// Waits until the pool could grant a request. Another copyset may still be quicker.
+    /// Waits until the pool has enough blocks for `request`. It does not reserve them, so another
+    /// copyset may take them first.
     pub(crate) async fn wait_for_blocks(&self, request: BlockRequest) -> Result<()> {
         self.retry_when_full(|| self.make_room(request)).await
     }
@@ -78,7 +81,7 @@ impl CopysetStore {
             if process.pool.can_grant(request) {
                 return Ok(());
             }
-            // An error has stopped that replica.
+            // A failed checkpoint has already stopped its replica, so try the next copyset.
             let _ = store.checkpoint().await;
         }
         process.on_pool(move |pool| pool.grow_for(request)).await?;
@@ -102,7 +105,8 @@ impl CopysetStore {
         if !process.is_writing_back.swap(true, Ordering::Relaxed) {
             let process = Arc::clone(process);
             tokio::spawn(async move {
-                // A failed disk is noted. On a full one the pages stay buffered.
+                // `on_pool` records a disk failure. If the disk is only full, the pages stay
+                // buffered.
                 let _ = process.on_pool(|pool| pool.write_back().and(pool.top_up())).await;
                 process.note_written();
                 process.is_writing_back.store(false, Ordering::Relaxed);

@@ -20,21 +20,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Rows listed per copyset, and per layer in it. Others get their place from the repair queue.
+/// The most rows that the list holds per copyset, and per layer. Further rows stay in the repair
+/// queue, and are listed when there is room.
 const ROWS_MAX: usize = 2048;
 const ROWS_PER_LAYER_MAX: usize = 64;
 /// A page that is not known to be lost is reported after this time. Most repairs take far less.
 const REPAIR_GRACE: Duration = Duration::from_secs(3);
-/// A report ends at this many rows, or once this many newer versions were examined for it.
+/// Limits for one report: the number of rows, and the number of newer versions that are examined to
+/// see whether they hide the bad pages.
 const REPORTED_ROWS_MAX: usize = 256;
 const REPORTED_COVERS_MAX: usize = 16_384;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct BadRow {
     bad: PageSet,
-    /// Those of them that no replica has.
+    /// The subset of `bad` for which no replica has a good copy.
     lost: PageSet,
-    /// `None`: before this process started.
+    /// When the damage was found, or `None` if that was before this process started.
     found: Option<Instant>,
 }
 
@@ -51,7 +53,7 @@ impl BadRow {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct BadPages {
     rows: BTreeMap<RowKey, BadRow>,
-    /// The stored record differs.
+    /// Whether the list has changed since it was last stored.
     pub(super) is_dirty: bool,
 }
 
@@ -83,7 +85,7 @@ impl BadPages {
         self.is_dirty |= self.rows.remove(&key).is_some();
     }
 
-    /// Forgets the pages to which a change of their row has given new content.
+    /// Removes the pages that have received new content between `before` and `after`.
     pub(super) fn follow_change(&mut self, key: RowKey, before: &Row, after: &Row) {
         let Some(&known) = self.rows.get(&key) else { return };
         let mut left = PageSet::EMPTY;
@@ -93,7 +95,8 @@ impl BadPages {
         self.set(key, known.within(left));
     }
 
-    /// Follows a merge, which has moved these pages and removed their old row.
+    /// Updates the list after a merge has moved `pages` from row `from` to row `to` and removed
+    /// `from`.
     pub(super) fn follow_merge(&mut self, from: RowKey, to: RowKey, pages: PageSet) {
         let Some(moved) = self.rows.get(&from).map(|row| row.within(pages)) else { return };
         self.forget(from);
@@ -135,8 +138,9 @@ impl BadPages {
 }
 
 impl CopysetState {
-    /// Records all `bad` pages of a row, and those of them that no replica has. The caller has held
-    /// the write lock since it read the row. A lost page stays lost while another replica is away.
+    /// Records all `bad` pages of a row. `lost` is the subset for which no replica has a good copy.
+    /// The caller must have held the write lock since it read the row. A page that was marked as
+    /// lost stays so while it is bad, even if another replica cannot be asked now.
     pub(crate) fn note_bad_pages(&mut self, key: RowKey, bad: PageSet, lost: PageSet) {
         let new = BadRow { found: Some(clock::now()), ..BadRow::default() };
         let known = self.bad_pages.rows.get(&key).unwrap_or(&new).within(bad);
@@ -151,7 +155,8 @@ impl CopysetState {
         }
     }
 
-    /// The versions with this row that some reader sees above it.
+    /// The newer versions, in the same layer or its descendants, that have this row and may
+    /// therefore hide its pages from some reader.
     fn versions_above(&self, RowKey { version, row }: RowKey) -> Vec<VersionKey> {
         let descendants = self.layers.iter().filter(|(_, info)| {
             info.chain.iter().any(|up| up.layer == version.at.layer && up.seq >= version.seq)
@@ -198,7 +203,8 @@ pub async fn report(stores: &[Arc<CopysetStore>]) -> Vec<mds::BadRow> {
         let covers = store.with_loaded_rows(|loaded| {
             let cover = |version: &VersionKey| {
                 let newer = loaded.get(version.row(key.row))?;
-                // A partial write over a bad page leaves a damaged one.
+                // A damaged page does not hide the bad one: it may come from a partial write over
+                // it.
                 let pages = newer.settled().minus(newer.damaged()).intersection(row.bad);
                 (!pages.is_empty()).then(|| mds::PageCover {
                     layer: version.at.layer.0,
@@ -208,7 +214,8 @@ pub async fn report(stores: &[Arc<CopysetStore>]) -> Vec<mds::BadRow> {
             };
             above.iter().filter_map(cover).collect::<Vec<_>>()
         });
-        // The store has noted the error. Naming too many volumes is better than naming none.
+        // The store has already recorded the error. Without the covers, status may name too many
+        // affected volumes, which is better than naming none.
         let covers = covers.await.unwrap_or_default();
         let VersionKey { at, seq } = key.version;
         rows.push(mds::BadRow {

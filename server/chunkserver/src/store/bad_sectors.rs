@@ -1,8 +1,10 @@
 //! [`BadSectors`]: the data blocks that the device has failed to read, or has read wrongly.
 //!
-//! A hard disk may try a bad sector for many seconds, longer than another replica waits for an
-//! answer. So a block that failed slowly is not read again for a while, and its neighbours are read
-//! past the page cache. Invariant: a block that was written since then is read again.
+//! A hard disk may retry a bad sector for many seconds, which is longer than other replicas wait
+//! for a reply. So a block that failed slowly is not read again for a while, and its neighbours are
+//! read with direct IO, because a buffered read could include the bad sector.
+//!
+//! Invariant: writing a block clears its failure, so that it can be read again.
 
 use super::extent::{BLOCK_BYTES, Extent};
 use ogee_common::clock::{self, Instant};
@@ -10,7 +12,8 @@ use ogee_common::limits::HUGE_PAGE_BYTES;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A quicker failure costs little to repeat, and may not be the sector's fault.
+/// Only blocks that took at least this long to fail are avoided. A faster failure is cheap to
+/// repeat, and may not be caused by the sector.
 const SLOW: Duration = Duration::from_millis(250);
 const AVOIDED_FOR: Duration = Duration::from_secs(240);
 const BLOCKS_MAX: usize = 4096;
@@ -26,7 +29,7 @@ const fn folio_of(block: u64) -> Extent {
 struct Failure {
     at: Instant,
     was_slow: bool,
-    /// A direct read of it worked, so the bad sector may be another one of its folio.
+    /// A direct read of the block succeeded, so the bad sector may be elsewhere in its folio.
     was_transient: bool,
 }
 
@@ -56,7 +59,7 @@ impl BadSectors {
         self.count += u64::from(self.failures.insert(block, failure).is_none() && explained == 0);
     }
 
-    /// Notes that these blocks did not give their page, unless an error of one is noted already.
+    /// Records that these blocks returned a corrupt page, unless one of them already has a failure.
     pub(crate) fn note_bad_page(&mut self, blocks: Extent) {
         if self.failures.range(blocks.clone()).next().is_none() {
             self.note_failure(blocks.start, Duration::ZERO);
@@ -70,7 +73,8 @@ impl BadSectors {
         }
     }
 
-    /// A device replaces a bad sector when it is written.
+    /// Forgets the failures of these blocks, because a device remaps a bad sector when it is
+    /// written.
     pub(crate) fn note_write(&mut self, blocks: Extent) {
         self.failures.extract_if(blocks, |_, _| true).for_each(drop);
     }
@@ -80,7 +84,7 @@ impl BadSectors {
         self.failures.range(blocks).any(|(_, bad)| bad.was_slow && bad.at.elapsed() < AVOIDED_FOR)
     }
 
-    /// Whether a read of these blocks through the page cache could touch such a block.
+    /// Whether a buffered read of these blocks could touch a block that is being avoided.
     pub(crate) fn is_near(&self, blocks: &Extent) -> bool {
         let start = blocks.start - blocks.start % FOLIO_BLOCKS;
         self.avoids(start..blocks.end.next_multiple_of(FOLIO_BLOCKS))

@@ -41,7 +41,7 @@ const fn offset_of(block: u64) -> u64 {
 struct BlockFile {
     number: u64,
     data: Arc<DataFile>,
-    /// The size that it must have at least.
+    /// The expected minimum size. A shorter file has been truncated by someone else.
     bytes: AtomicU64,
     /// Completed writes, and how many of them are durable.
     writes: AtomicU64,
@@ -52,8 +52,8 @@ struct BlockFile {
 pub(crate) struct BlockFiles {
     dir: DataDir,
     files: RwLock<BTreeMap<u64, Arc<BlockFile>>>,
-    /// Whether a flush has failed. The running flush holds the lock, so none can miss the error
-    /// that another one took.
+    /// Whether a flush has failed. The lock is held during a flush, because the kernel reports an
+    /// error to only one caller and a concurrent flush would appear to succeed.
     flush_failed: Mutex<bool>,
     pub(crate) bad_sectors: Mutex<BadSectors>,
 }
@@ -61,7 +61,8 @@ pub(crate) struct BlockFiles {
 impl BlockFiles {
     /// Opens the files that exist.
     pub(crate) fn open(dir: DataDir) -> Result<Self> {
-        // A folder that cannot be reached must not pass for a lost one: that retires the disk.
+        // Check the parent's listing, so that an access error is not mistaken for a missing folder.
+        // Missing block files would retire the disk.
         let has_folder = dir.list("")?.iter().any(|name| name == BLOCKS_FOLDER);
         let names = if has_folder { dir.list(BLOCKS_FOLDER)? } else { vec![] };
         let files = Self {
@@ -78,7 +79,7 @@ impl BlockFiles {
 
     fn open_file(&self, number: u64) -> Result<()> {
         let data = Arc::new(self.dir.open_data(&file_name(number))?.with_direct_io());
-        // Whoever created it may have died before this step.
+        // The process that created the file may have crashed before it synced the directory.
         self.dir.sync_dir_of(&file_name(number))?;
         let bytes = data.size()?.into();
         let file = BlockFile { number, data, bytes, writes: 0.into(), flushed_writes: 0.into() };
@@ -100,7 +101,7 @@ impl BlockFiles {
         Ok((Arc::clone(&self.file_of(block)?.data), offset_of(block)))
     }
 
-    /// Reads one block past the page cache; `None` if that fails.
+    /// Reads one block with direct IO. Returns `None` if that fails or the block is being avoided.
     pub(crate) fn read_direct(&self, block: u64) -> Option<Vec<u8>> {
         let (file, offset) = self.locate(block).ok()?;
         let mut page = vec![0; PAGE];
@@ -135,16 +136,16 @@ impl BlockFiles {
         Ok(())
     }
 
-    /// Takes a slab's space from the file system. Each slab gets a call of its own, because btrfs
-    /// frees the space of one call only as a whole. Calls must not overlap.
+    /// Preallocates a slab in the file system. Each slab gets its own call, because btrfs frees the
+    /// space of one call only as a whole. Must not be called concurrently.
     pub(crate) fn reserve(&self, slab: u64) -> Result<()> {
         self.extend_to(slab)?;
         let (file, offset) = self.locate(slab * SLAB_BLOCKS)?;
         Ok(file.reserve(offset, SLAB_BYTES)?)
     }
 
-    /// Like [`BlockFiles::reserve`], for slabs of one file that most likely have their space. Only
-    /// for a start: it trusts the sizes that the files had when they were opened.
+    /// Like [`BlockFiles::reserve`], for slabs of one file that are probably allocated already. Use
+    /// it only at startup, because it trusts the sizes that the files had when they were opened.
     pub(crate) fn reserve_again(&self, slabs: &Range<u64>) -> Result<()> {
         if self.require(slabs.end - 1).is_err() {
             self.extend_to(slabs.end - 1)?;
@@ -153,9 +154,10 @@ impl BlockFiles {
         Ok(file.reserve(offset, (slabs.end - slabs.start) * SLAB_BYTES)?)
     }
 
-    /// Makes the file of a slab exist and reach to its end. Calls must not overlap.
+    /// Creates or extends the file of a slab so that it covers the slab. Must not be called
+    /// concurrently.
     fn extend_to(&self, slab: u64) -> Result<()> {
-        // Growing would hide that a file was shortened.
+        // Verify first, because extending a file would hide that it had been truncated.
         self.verify()?;
         let first = slab * SLAB_BLOCKS;
         if self.file_of(first).is_err() {
@@ -216,10 +218,11 @@ impl BlockFiles {
         }
     }
 
-    /// Like [`BlockFiles::drop_cached`], but with the pages around them. The kernel keeps a folio
-    /// that lies only partly in the range.
+    /// Like [`BlockFiles::drop_cached`], but widens the range to whole folios, because the kernel
+    /// keeps a folio that lies only partly in the range.
     pub(crate) fn evict(&self, first: u64, bytes: usize) {
-        // Only read-ahead makes larger folios than a write does, and only of long runs.
+        // The largest folio to expect around a short range. Only read-ahead over long runs creates
+        // larger folios than writes do.
         const WRITTEN_FOLIO_BYTES: usize = 64 << 10;
         let folio = if bytes < WRITTEN_FOLIO_BYTES { WRITTEN_FOLIO_BYTES } else { HUGE_PAGE_BYTES };
         if let Ok((file, offset)) = self.locate(first) {

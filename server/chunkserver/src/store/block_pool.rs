@@ -1,9 +1,12 @@
 //! [`BlockPool`]: the data blocks of a chunkserver, shared by all its copysets. It grows into the
 //! file system and shrinks again, slab by slab.
 //!
-//! An overwrite needs a free block, and gives its old one back only at a checkpoint. So the pool
-//! keeps a *headroom* of free blocks, and does not count it as free space. [`Priority`] says who
-//! may use it. Invariant: new data never takes the last quarter, so overwrites can always continue.
+//! An overwrite needs a free block, and its old block is freed only at the next checkpoint. So the
+//! pool keeps a *headroom* of free blocks, which it does not report as free space. [`Priority`]
+//! says which requests may use the headroom.
+//!
+//! Invariant: new data never takes the last quarter of the headroom, so overwrites can always
+//! continue.
 
 use super::allocator::{Allocator, LONG_RUN_BLOCKS};
 use super::block_files::BlockFiles;
@@ -24,26 +27,27 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 const BYTES_PER_INDEX_BYTE: u64 = 200;
 /// Upper limit of [`FileSystemFloor::Metadata`].
 const METADATA_FLOOR_BYTES_MAX: u64 = 256 << 20;
-/// A start makes sure of this many consecutive empty slabs in one call. A deletion leaves millions.
+/// At startup, this many consecutive empty slabs are preallocated again in one call, because a
+/// large deletion can leave millions of them.
 const RECOVERED_SLABS: u64 = 64;
 
 /// How much of the headroom a request may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
-    /// None: the caller can do without the blocks.
+    /// None of the headroom, because the caller can do without the blocks.
     Optional,
-    /// Three quarters: new data that cannot be refused any more.
+    /// Three quarters of the headroom, for new data that can no longer be refused.
     Growth,
-    /// All: the next checkpoint frees at least as many blocks.
+    /// All of the headroom, because the next checkpoint frees at least as many blocks.
     Overwrite,
 }
 
 /// A request for data blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockRequest {
-    /// How many.
+    /// The number of 4 KiB blocks.
     pub blocks: u64,
-    /// How urgent it is.
+    /// How much of the headroom the request may use.
     pub priority: Priority,
 }
 
@@ -65,7 +69,7 @@ enum FileSystemFloor {
     Metadata,
     /// The reserve, and room for the index to grow.
     Reserve,
-    /// So much that nobody misses the space.
+    /// A generous margin, for growth that only improves performance.
     Plenty,
 }
 
@@ -110,13 +114,16 @@ pub(crate) struct BlockPool {
     resizing: Mutex<()>,
     headroom_blocks: u64,
     reserve_bytes: u64,
-    /// The file system refused the last slab, although it shows free space: a quota does that.
+    /// The last preallocation failed although the file system reports free space, as happens under
+    /// a quota.
     is_refused: AtomicBool,
-    /// A long run was taken by someone who cannot wait for the pool to grow. More may follow.
+    /// A long run was allocated by a caller that cannot wait for the pool to grow, so the next
+    /// `top_up` prepares room for more.
     expects_runs: AtomicBool,
     /// The blocks by which the pool has grown for long runs. The cleaner takes this count.
     pub(crate) grown_for_runs: AtomicU64,
-    /// Shared while blocks are freed that no longer count as released.
+    /// Held for reading while blocks are being freed that no longer count as released, so that
+    /// `is_freeing` can tell that the usage figures are temporarily too high.
     freeing: tokio::sync::RwLock<()>,
     /// Blocks that the next checkpoints will free.
     pub(crate) released_blocks: AtomicU64,
@@ -125,7 +132,8 @@ pub(crate) struct BlockPool {
 }
 
 impl BlockPool {
-    /// Opens the pool with the blocks of the last checkpoints in use. Blocks.
+    /// Opens the pool, and marks the `stored` blocks of the last checkpoints as used. Does blocking
+    /// IO.
     pub(crate) fn open(
         dir: DataDir,
         meta: Arc<dyn MetaStore>,
@@ -157,8 +165,9 @@ impl BlockPool {
         })
     }
 
-    /// Makes the files agree with the list of slabs, which a crash may have left ahead of them or
-    /// behind. All blocks that hold data must have been claimed. Blocks.
+    /// Reconciles the block files with the stored list of slabs, because a crash may have
+    /// interrupted growing or shrinking. All blocks that hold data must have been claimed. Does
+    /// blocking IO.
     pub(crate) fn recover(&self) -> Result<()> {
         let slabs: Vec<_> = self.allocator().slabs().collect();
         for (slab, _) in slabs.iter().filter(|(_, is_empty)| !is_empty) {
@@ -231,7 +240,8 @@ impl BlockPool {
         Some(Allocation { pool: Arc::clone(self), extents })
     }
 
-    /// Takes blocks outside the headroom. A long run gets a new slab rather than many gaps. Blocks.
+    /// Allocates blocks outside the headroom. For a long run, it prefers adding a slab to filling
+    /// many small gaps. Does blocking IO.
     pub(crate) fn allocate_large(self: &Arc<Self>, blocks: u64) -> Result<Option<Allocation>> {
         self.top_up()?;
         let request = BlockRequest { blocks, priority: Priority::Optional };
@@ -255,7 +265,8 @@ impl BlockPool {
         Ok(self.allocator().longest_gap() >= blocks)
     }
 
-    /// Like [`BlockPool::grow_for_run`], for a run that will leave a victim. Blocks.
+    /// Like [`BlockPool::grow_for_run`], for a run that the cleaner moves out of a victim. This
+    /// growth is not counted in `grown_for_runs`. Does blocking IO.
     pub(crate) fn grow_for_moved_run(&self, blocks: u64) -> Result<bool> {
         self.grow_while(FileSystemFloor::Reserve, |now| now.longest_gap() < blocks)?;
         Ok(self.allocator().longest_gap() >= blocks)
@@ -309,8 +320,9 @@ impl BlockPool {
         self.grow_while(FileSystemFloor::Metadata, |now| {
             now.free_blocks() + self.released_blocks.load(Ordering::Relaxed) < headroom
         })?;
-        // A run of pages costs a tenth of as many single ones. So while space is cheap, leave the
-        // gaps in old slabs to widen, until half of the pool is free.
+        // Writing a contiguous run costs about a tenth as much as writing its pages separately. So
+        // while disk space is plentiful, add empty slabs and let the gaps in old slabs widen, until
+        // half of the pool is free.
         self.grow_while(FileSystemFloor::Plenty, |now| {
             now.empty_slabs() * SLAB_BLOCKS < headroom && now.free_blocks() < now.used_blocks()
         })?;
@@ -334,7 +346,8 @@ impl BlockPool {
         Ok((inside + slabs * SLAB_BLOCKS).saturating_sub(kept))
     }
 
-    /// Returns how many slabs it has added.
+    /// Adds slabs while `is_short` holds and the file system has room above `floor`. Returns how
+    /// many it added.
     fn grow_while(
         &self,
         floor: FileSystemFloor,
@@ -383,7 +396,8 @@ impl BlockPool {
         if slabs.is_empty() {
             return Ok(());
         }
-        // The records go first, so that no later start takes a hole for reserved space.
+        // Delete the records before punching the holes. Otherwise a restart could mistake a hole
+        // for preallocated space.
         let mut batch = Batch::new();
         slabs.iter().for_each(|slab| batch.delete(TABLE_SLAB, &slab.to_be_bytes()));
         unless_full(self.meta.write(batch, Durability::Synced).map_err(Into::into))?;
@@ -460,7 +474,7 @@ impl BlockPool {
     /// The size of the file system, and the space for new data in it and in the pool together.
     pub(crate) fn disk_usage(&self) -> Result<DiskUsage> {
         let disk = self.dir.usage()?;
-        // Free blocks are no use if their index has no room.
+        // Do not count the pool's free blocks if the file system has no room left for their index.
         if disk.free_bytes < self.floor(FileSystemFloor::Metadata, disk) / 2 {
             return Ok(disk);
         }
@@ -475,7 +489,8 @@ impl BlockPool {
     }
 }
 
-/// Whether an operation that may be left out on a full disk has succeeded.
+/// Turns the result of an optional operation into `true` for success and `false` for a full disk.
+/// Other errors are passed on.
 pub(crate) fn unless_full(result: Result<()>) -> Result<bool> {
     match result {
         Err(error) if error.kind() == ChunkStoreErrorKind::NoSpace => Ok(false),

@@ -76,7 +76,8 @@ impl<K: Hash + Eq + Copy, V: Clone> ClockCache<K, V> {
         }
     }
 
-    /// Removes the first entry that was not used since the hand last passed, within two rounds.
+    /// Evicts the first entry that has not been used since the clock hand last passed it. This
+    /// takes at most two sweeps.
     fn evict(&mut self) {
         loop {
             let index = self.hand;

@@ -1,5 +1,6 @@
 //! The offline check: compares the index of a stopped chunkserver with its allocation bitmap and
-//! its data blocks. It sees the last checkpoints, which no crash may have changed.
+//! its data blocks. It examines the state of the last checkpoints, which must be consistent even
+//! after a crash.
 
 use super::block_files::BlockFiles;
 use super::compression::{PageAddress, decompress};
@@ -47,9 +48,9 @@ impl CheckReport {
     }
 }
 
-/// Checks a store that nobody uses, and with `data` also reads every page. Calls `progress` with
-/// the blocks done and their total (0 if unknown). Blocks. Fails only if the metadata store or the
-/// folder cannot be read.
+/// Checks a store that is not in use. If `data` is given, it also reads and verifies every page.
+/// Calls `progress` with the number of blocks checked and their total (0 if unknown). Does blocking
+/// IO, and fails only if the metadata store or the folder cannot be read.
 pub fn check(
     meta: &dyn MetaStore,
     data: Option<&DataDir>,
@@ -104,8 +105,8 @@ fn count_bad_pages(files: &BlockFiles, row: &Row) -> u64 {
         if files.locate(extent.start).is_ok_and(|(file, at)| file.read_at(&mut bytes, at).is_ok()) {
             blocks.extend(extent.zip(bytes.chunks(PAGE).map(Vec::from)));
         } else {
-            // One unreadable sector fails the whole read. So does a run that continues in the next
-            // file.
+            // Retry block by block. One bad sector fails the read of a whole extent, and so does an
+            // extent that continues in the next file.
             blocks.extend(extent.filter_map(|it| Some((it, files.read_direct(it)?.to_vec()))));
         }
     }

@@ -4,8 +4,9 @@
 //!  between two entries   while entries are applied
 //!  gather what is dirty ──> flush the blocks ──> one batch: rows, bitmap, position ──> free blocks
 //! ```
-//! Invariants: a copyset makes one checkpoint at a time. After a failed or abandoned one no other
-//! may succeed, because the gathered state is lost.
+//! Invariants: a copyset runs one checkpoint at a time. After a checkpoint has failed or been
+//! abandoned, no later one may succeed, because it would lack the changes that the failed one had
+//! gathered.
 
 use super::bad_pages::BadPages;
 use super::copyset_store::{CopysetStore, WriteGuard};
@@ -58,8 +59,9 @@ pub(crate) struct PendingCheckpoint {
 }
 
 impl PendingCheckpoint {
-    /// Makes the checkpoint durable and returns its position. Waits if the disk is full. It goes
-    /// on if the caller is cancelled, because all copysets share the bitmap that it changes.
+    /// Makes the checkpoint durable and returns its log position. Waits if the disk is full. The
+    /// work continues if the caller is cancelled, because it changes the bitmap that all copysets
+    /// share.
     pub(crate) async fn finish(self) -> Result<Applied> {
         tokio::spawn(self.run()).await.map_err(|_| ChunkStoreError::Stopped)?
     }
@@ -86,7 +88,8 @@ impl Drop for PendingCheckpoint {
 
 impl CopysetStore {
     /// Makes all applied entries durable and returns the position. Waits if the disk is full. Any
-    /// task may call it, also while entries are applied. An error has stopped the replica.
+    /// task may call it, also while entries are applied. If it returns an error, the replica has
+    /// stopped.
     pub async fn checkpoint(self: &Arc<Self>) -> Result<Applied> {
         let exclusive = Arc::clone(&self.checkpointing).lock_owned().await;
         let begun = self.gather(&self.write_lock.lock().await, exclusive);
@@ -128,7 +131,8 @@ impl CopysetStore {
         .await?;
         let released = process.commit(batch, taken, blocks).await?;
         count(&process.counters.checkpoints);
-        // The holder of the write lock relies on dirty rows staying dirty, and blocks allocated.
+        // Take the write lock, because its holder assumes that dirty rows stay dirty and that the
+        // blocks it sees stay allocated.
         let guard = self.write_lock.lock().await;
         self.clean(&guard, work, &work.deleted[..versions]);
         let unused = self.reservations.lock().end(work.applied.pos.map_or(0, |pos| pos.index));
@@ -142,9 +146,10 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// The next step of the deletions, with all other changes and released blocks added. Blocks.
+    /// Builds the checkpoint's batch: the next deletion step, plus all other changes and the
+    /// released blocks. Does blocking IO.
     fn prepare(&self, work: &CheckpointWork) -> Result<DeletionStep> {
-        // RocksDB also inserts sorted keys faster.
+        // Sort the rows for the binary search below. RocksDB also inserts sorted keys faster.
         let mut rows: Vec<_> = work.rows.iter().collect();
         rows.sort_unstable_by_key(|(key, ..)| *key);
         let dirty = |key| Some(&*rows[rows.binary_search_by_key(&key, |row| row.0).ok()?].1);
@@ -210,7 +215,8 @@ impl CopysetStore {
 }
 
 impl CheckpointWork {
-    /// Collects everything dirty. Sets that could not be told apart from later changes are drained.
+    /// Collects all dirty state. Dirty sets are drained now if later changes to them could not be
+    /// told apart when the checkpoint completes.
     fn take(state: &mut CopysetState, shadowed: Vec<Extent>) -> Self {
         let versions = std::mem::take(&mut state.dirty_versions).into_iter();
         let layers = state.layers.take_dirty().into_iter();

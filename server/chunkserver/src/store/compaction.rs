@@ -115,11 +115,13 @@ pub(crate) fn merging(
 }
 
 impl CopysetStore {
-    /// The entries that merge the records of `deleted`, a span of layers that the MDS has deleted
-    /// everywhere. None if that would gain nothing.
+    /// Returns the entries that combine the layer records in `deleted` into range tombstones.
+    /// `deleted` is a span of layers that the MDS has deleted everywhere. The list is empty if
+    /// there is nothing to gain.
     ///
-    /// They leave out any layer that has data here. Only a disaster makes the MDS and a copyset
-    /// disagree like that, and housekeeping must not decide it against the data.
+    /// The entries leave out any layer that still has data here. The MDS and a copyset disagree
+    /// like that only after a disaster, and routine cleanup must not resolve the conflict by
+    /// deleting data.
     pub fn tombstone_merges(&self, deleted: &RangeInclusive<LayerId>) -> Vec<Command> {
         let state = self.state();
         let mut spans = vec![];
@@ -170,7 +172,8 @@ impl CopysetStore {
                 let is_new = new.is_none();
                 let sets = new.map(|new| (new.held(), new.unsettled().minus(new.mapped())));
                 let (held, unsettled) = sets.unwrap_or_default();
-                // An unsettled page may really be absent, and then the source's block is right.
+                // An unsettled page of the target may really be absent, in which case the source's
+                // block holds the right content. So keep that block.
                 let kept = unsettled.intersection(old.mapped());
                 let moved = old.held().minus(held).union(kept);
                 for block in old.blocks_only_of(held.minus(kept)) {
@@ -209,8 +212,8 @@ impl CopysetStore {
     }
 }
 
-/// Gives pages of a row the write indexes of their sources. The entry at `index` has just put them
-/// there.
+/// Gives pages that were merged or flattened into a row the write indexes that they had in their
+/// source. The entry at `index` must just have stored them in the row.
 pub(super) fn inherit_write_indexes(
     state: &mut CopysetState,
     key: RowKey,
@@ -291,7 +294,8 @@ impl CopysetStore {
             let data = self.pages_now(&[version], Row::data).await?;
             let over = self.pages_now(&above, Row::settled).await?;
             let (next, held) = match target.take() {
-                // This version lies between two that remain.
+                // The previous target still applies, unless a readable seq separates it from this
+                // version.
                 Some((next, held)) if above.contains(&next) => (next, held),
                 _ => (above[0], self.pages_now(&above[..1], Row::held).await?),
             };
@@ -344,7 +348,8 @@ impl CopysetStore {
         .await
     }
 
-    /// The entries that free all versions above the last seq that is still read.
+    /// Returns the Reclaim entries that free all versions above `order.after`, the last seq that is
+    /// still read.
     pub async fn unread_behind(&self, order: &DropVersionHeader) -> Vec<ReclaimHeader> {
         let mut headers = vec![];
         let walk = self.walk_chunks(order.layer..=order.layer, |_, at, versions| {
@@ -374,7 +379,8 @@ impl CopysetStore {
             ReclaimPages::Rows(rows) => {
                 let mut pages = vec![];
                 for (row, listed) in rows {
-                    // Absent pages too: a replica that has lost the row cannot tell them apart.
+                    // Include absent pages, because a replica that has lost the row cannot tell
+                    // which pages are absent, and all replicas must end up equal.
                     if self.loaded_row(&loaded, version.row(*row)).is_some() {
                         let listed = PageSet::decode(listed).iter();
                         pages.extend(listed.map(|p| (first_page(*row) + p, PageState::Zero)));
@@ -468,7 +474,8 @@ impl CopysetStore {
         Ok(wanted)
     }
 
-    /// Whether there is room for copies now. Guests wait for a salvage, so it may use their room.
+    /// Whether there is enough space to flatten now. A flatten for a salvage may also use the space
+    /// that is kept for guests, because they are waiting for it.
     pub fn may_flatten(&self, is_salvage: bool) -> bool {
         self.space_state() < if is_salvage { SpaceState::Full } else { SpaceState::Low }
     }
@@ -502,8 +509,9 @@ impl CopysetStore {
         inherit_write_indexes(&mut self.state(), target.row(header.row), index, &write_indexes);
         self.note_fill(&mut self.state(), index, target.row(header.row), &loaded);
         if !reads.is_empty() {
-            // The ancestors may hold none of the pages. A replica that has lost their row cannot
-            // tell, and all replicas must have the same rows: zeros and reclaims depend on that.
+            // Create the row even if the ancestors hold none of the pages. A replica that has lost
+            // the ancestors' row cannot know that, and all replicas must have the same rows,
+            // because the effects of zero and reclaim entries depend on which rows exist.
             self.ensure_row(index, target.row(header.row), &loaded);
         }
         self.process.counters.flattened_pages.fetch_add(pages.len() as u64, Ordering::Relaxed);
@@ -520,7 +528,7 @@ fn copy_of(read: &PagesRead, i: usize) -> Option<NewPage<'_>> {
     match read.sources[i] {
         PageSource::Absent => None,
         PageSource::Zero => Some(NewPage::Zero),
-        // A bad page keeps the checksum that it fails.
+        // A corrupt page keeps its original checksum, so that the copy is detected as corrupt too.
         PageSource::Data { crc, .. } => Some(NewPage::Data { crc, bytes: read.page(i) }),
         PageSource::Damaged { .. } => Some(NewPage::Damaged),
     }

@@ -111,8 +111,8 @@ pub(crate) fn blocks_for(frames: &[Vec<u8>]) -> u64 {
     frames.iter().map(|frame| frame.len() as u64).sum::<u64>().div_ceil(BLOCK_BYTES)
 }
 
-/// Lays the first of `frames` end to end into `extent`, as many as fit, and appends their addresses
-/// to `placed`. Returns the content of the blocks that they touch. At least one frame always fits.
+/// Packs as many of `frames` as fit end to end into `extent`, and appends their addresses to
+/// `placed`. Returns the content of the blocks that they occupy. At least one frame always fits.
 pub(crate) fn pack(frames: &[Vec<u8>], extent: &Extent, placed: &mut Vec<Frame>) -> Vec<u8> {
     let mut content = vec![];
     for frame in frames {

@@ -2,8 +2,9 @@
 //! connections read it.
 //!
 //! `state` is a short, uncontended lock that is never held across an await or disk IO. `write_lock`
-//! is an async lock around each entry and every other change to the rows. No block is freed that
-//! its holder can see. A reader takes it only for its last attempt, so a normal read never waits.
+//! is an async lock around each entry and every other change to the rows. While a task holds
+//! `write_lock`, no block that it can see is freed. A reader takes that lock only for its last
+//! attempt, so a normal read never waits.
 
 use super::bad_pages::BadPages;
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result, blocking, drop_large};
@@ -35,14 +36,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// A checkpoint that the store wants waits this long for more of its kind.
+/// How long a requested checkpoint is delayed, so that it also covers the requests that follow.
 const WANTED_CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
-/// Entries wait for a checkpoint beyond this many released extents. Each may add a record of the
-/// bitmap to its batch, which must fit on a full disk.
+/// With more released extents than this, entries wait for a checkpoint. Each extent may add a
+/// bitmap record to the checkpoint's batch, which must still fit when the disk is full.
 const RELEASED_EXTENTS_MAX: usize = 1 << 17;
 /// The keys of a removed version take as much of a batch as this many extents.
 const EXTENTS_PER_VERSION: usize = 8;
-/// A load of more rows gets a thread of its own.
+/// Loads of up to this many rows use the shared queue for short reads. A larger load gets its own
+/// thread.
 const SHORT_LOAD_ROWS_MAX: usize = 2;
 /// A walk yields after this many versions.
 pub(super) const WALK_VERSIONS: usize = 1024;
@@ -61,14 +63,14 @@ pub struct CopysetStore {
     pub(crate) repairing: tokio::sync::Mutex<()>,
     /// Held by the running checkpoint.
     pub(crate) checkpointing: Arc<tokio::sync::Mutex<()>>,
-    /// Tasks that wait for a full disk.
+    /// The number of tasks that are waiting for disk space.
     pub(super) stalled: AtomicUsize,
     pub(super) is_closing: AtomicBool,
     /// A checkpoint failed or was abandoned, so no later one may succeed.
     pub(crate) checkpoint_failed: AtomicBool,
     /// The first [`ReplicaFault`] that was noted.
     fault: OnceLock<ReplicaFault>,
-    /// What the MDS last said of the copyset's room.
+    /// The free-space state of the whole copyset, as last reported by the MDS.
     copyset_space: Mutex<SpaceState>,
     pub(super) room: Mutex<FollowerRoom>,
     /// The operator's limit, while this replica is the target of a move that is not urgent.
@@ -135,8 +137,8 @@ impl RowReader<'_> {
         known.loaded()
     }
 
-    /// Whether a row that was just asked for likely hides the older ones, so that the first attempt
-    /// should not load those.
+    /// Whether `key` is the row that was just found missing, and its version is at least half full.
+    /// Such a row probably hides the older versions, so the first attempt does not load those.
     pub(crate) fn awaits_dense_row(&self, key: RowKey) -> bool {
         let is_dense = |VersionRecord { rows, blocks, .. }| {
             2 * u32::from(blocks) >= rows.count_ones() * PAGES_PER_ROW
@@ -155,7 +157,8 @@ impl Drop for CopysetStore {
         let [dirty_bytes, released_blocks] = state.counted;
         self.process.dirty_bytes.fetch_sub(dirty_bytes, Ordering::Relaxed);
         self.process.pool.released_blocks.fetch_sub(released_blocks, Ordering::Relaxed);
-        // A failed checkpoint may be durable all the same. The next start finds out.
+        // Do not free the new blocks after a failed checkpoint, because it may have become durable
+        // anyway and refer to them. The next start finds out.
         if !*self.checkpoint_failed.get_mut() {
             self.process.pool.buffer().abandon(std::mem::take(&mut state.taken));
         }
@@ -247,7 +250,8 @@ impl CopysetStore {
         }
     }
 
-    /// Stops all answers, because this replica's write indexes mean other pages in its group now.
+    /// Stops serving reads and returns `Diverged`. The group's log has been rolled back, so this
+    /// replica's write indexes may now identify different data on the other replicas.
     pub(crate) fn diverged(&self) -> ChunkStoreError {
         self.state().loaded = false;
         ChunkStoreError::Diverged
@@ -358,7 +362,9 @@ impl CopysetStore {
             let mut state = store.read_versions()?;
             let recovery = index::unless_damaged(index::read_recovery(meta, store.id))?;
             let stored = index::unless_damaged(index::read_applied(meta, store.id))?;
-            // Unless an install brought a change, its entry and all before it were applied.
+            // Estimate the applied position in case its record is damaged. The entry that last
+            // changed a version, and all before it, were applied, unless a Raft snapshot install
+            // fetched that change ahead of the log.
             let changes = state.all_versions().map(|(_, version)| version.record.last_index);
             let is_level = recovery.as_ref().is_some_and(|known| known.ahead.highest().is_none());
             let index = changes.max().filter(|_| is_level);
@@ -479,7 +485,8 @@ impl CopysetStore {
             let state = self.state();
             wanted.into_iter().filter_map(|key| Some((key, state.stamp(key.version)?))).collect()
         };
-        // A read may outlast the runtime in the queue, which the process owns.
+        // Use a weak reference, because the process owns the read queue and a queued read may
+        // outlive the runtime.
         let store = Arc::downgrade(self);
         let is_short = stamps.len() <= SHORT_LOAD_ROWS_MAX;
         let load = move || {
@@ -504,8 +511,8 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Queues an unreadable row for repair, and returns what stands for it. Its record stays until
-    /// something changes the row.
+    /// Queues an unreadable row for repair, and returns a placeholder whose pages count as damaged.
+    /// The stored record is kept until the row is next changed.
     fn lose_row(&self, state: &mut CopysetState, key: RowKey) -> Row {
         tracing::error!(copyset = self.id.0, ?key, "a row of the metadata cannot be read");
         state.has_lost_rows = true;
@@ -567,9 +574,9 @@ impl CopysetStore {
         }
     }
 
-    /// Whether the process has too many dirty rows and this copyset holds more than its share.
-    /// When the process is over the limit, at least the dirtiest copyset qualifies. Also if the
-    /// next checkpoint has too much to free.
+    /// Whether entries must wait for a checkpoint. That is so if the process has too many dirty
+    /// rows and this copyset holds more than its share, or if the next checkpoint already has too
+    /// much to free. When the process is over its limit, at least the dirtiest copyset qualifies.
     pub fn checkpoint_due(&self) -> bool {
         self.is_dirtier_than(self.process.tuning.dirty_row_bytes)
             || self.frees_more_than(RELEASED_EXTENTS_MAX)
@@ -588,8 +595,8 @@ impl CopysetStore {
         self.state().dirty_bytes > limit / copysets.max(COPYSETS_PER_CHUNKSERVER_MAX.into())
     }
 
-    /// Whether a background checkpoint is due: deleted data or a rewrite has waited for one, or
-    /// entries would soon have to.
+    /// Whether a background checkpoint is due, because deleted or moved data is waiting to be
+    /// freed, or because entries would soon have to wait for one.
     pub fn wants_checkpoint(&self) -> bool {
         let since = self.state().checkpoint_wanted_since;
         since.is_some_and(|since| since.elapsed() >= WANTED_CHECKPOINT_DELAY)

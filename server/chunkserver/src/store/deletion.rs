@@ -1,7 +1,8 @@
 //! Deletes layers and replicas of any size, in steps (`docs/internals/chunk-store.md`).
 //!
 //! The entry that deletes a layer only hides its versions. Each checkpoint then deletes the next
-//! few. A start needs no record of the progress: it hides the versions that have a tombstone.
+//! few. Progress need not be recorded, because a restart again hides all remaining versions of
+//! layers that have a tombstone.
 //!
 //! Invariants: a step is one batch of bounded size, which deletes whole versions together with
 //! their bits in the bitmap. No step of a layer is durable before its tombstone.
@@ -23,10 +24,10 @@ use std::sync::Arc;
 
 /// Versions in one step.
 const STEP_VERSIONS: usize = 1024;
-/// A step ends with the version at which it touches this many slabs. Each takes 150 bytes.
+/// A step ends once its blocks touch this many slabs. Each slab adds about 150 bytes to the batch.
 const STEP_SLABS: usize = 8192;
-/// From this many rows on, one range tombstone replaces those of their keys. Many small ranges
-/// would slow RocksDB's reads down.
+/// For at least this many rows, one RocksDB range deletion replaces the deletions of single keys.
+/// Many small ranges would slow down RocksDB's reads.
 const RANGE_ROWS_MIN: u32 = 1024;
 
 /// A version, and the mask of its rows.
@@ -60,8 +61,9 @@ impl ChunkStore {
         self.removing.try_lock().is_err() || self.open_copysets().iter().any(deletes)
     }
 
-    /// Deletes the first few of `versions`, which are in order and whose layers go as a whole.
-    /// `dirty` has the rows that differ from the stored ones. Blocks.
+    /// Builds the step that deletes the first few of `versions`. They must be sorted, and belong to
+    /// layers that are being deleted entirely. `dirty` returns the rows that differ from their
+    /// stored form. Does blocking IO.
     pub(super) fn deletion_step<'a>(
         &self,
         copyset: CopysetId,
@@ -125,7 +127,8 @@ impl ChunkStore {
             after = end;
             match index::unless_damaged(self.commit(step.batch, none(), step.blocks).await)? {
                 Some(blocks) => self.pool.free(&blocks).await,
-                // Its addresses are wrong, so some may be those of other replicas.
+                // The replica's block addresses are corrupt, so some may belong to other replicas.
+                // Free nothing more, and rebuild the bitmap at the next start.
                 None => {
                     index::request_bitmap_rebuild(&mut last_batch);
                     break;
@@ -139,7 +142,8 @@ impl ChunkStore {
         self.commit(last_batch, none(), none()).await.map(drop)
     }
 
-    /// The step for the versions behind a key, and its own last key. `None` at the end. Blocks.
+    /// Builds the deletion step for the versions after the key `after`, and returns it with its
+    /// last key. Returns `None` if no versions remain. Does blocking IO.
     fn replica_step(
         &self,
         copyset: CopysetId,

@@ -1,8 +1,10 @@
 //! [`Delta`]: what some columns have gained and lost since a replica last saw them. Pure. Byte
 //! tables: `docs/internals/formats/chunkserver.md`.
 //!
-//! A delta names pages by their write indexes ([`super::row`]) and holds no data. Invariant: its
-//! checksum covers its request, so nobody can take another replica's delta for their own.
+//! A delta identifies pages by their write indexes ([`super::row`]) and holds no data.
+//!
+//! Invariant: its checksum also covers the request, so that a replica cannot mistake the reply to a
+//! different request for its own.
 
 use super::error::{ChunkStoreError, Result};
 use super::key::{RowKey, VersionKey, row_of};
@@ -19,7 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct DeltaRequest {
     /// The columns; not empty. The sender may stop early.
     pub columns: Columns,
-    /// From each of these columns on: the index of the first entry whose effects the replica lacks.
+    /// Maps a column to the index of the first entry whose effects the replica lacks. Each value
+    /// applies from its column up to the next key.
     pub from_indexes: BTreeMap<u64, u64>,
 }
 
@@ -28,19 +31,21 @@ pub struct DeltaRequest {
 pub struct Delta {
     /// The last entry whose effects it holds.
     pub pos: LogPos,
-    /// It covers the columns from the request's first up to this one, exclusively.
+    /// The exclusive end of the columns that the delta covers. They start at the request's first
+    /// column.
     pub end: u64,
-    /// Data blocks of the changed versions: its share of the whole copy.
+    /// The number of data blocks in the changed versions, used to estimate the copy's progress.
     pub weight: u64,
     /// For each column that may have lost a version: all versions that it has now.
     pub remaining: BTreeMap<ChunkIndex, BTreeSet<VersionKey>>,
-    /// Whether a column that `remaining` lacks is empty. Otherwise it has lost no version.
+    /// If true, a column that is missing from `remaining` is empty. If false, such a column has
+    /// lost no version.
     pub lists_all: bool,
     /// The changed pages of each row. A decoded delta has only their [outline](Row::outline).
     pub rows: BTreeMap<RowKey, Row>,
 }
 
-/// One content of one page.
+/// Identifies a page together with the write that produced its content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageId {
     /// The version that holds it.

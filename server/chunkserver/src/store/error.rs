@@ -38,7 +38,8 @@ pub enum ChunkStoreError {
     /// IO on a block file failed.
     #[error("use block file")]
     Disk(#[from] DiskError),
-    /// A block file could not be flushed. Even on a full disk, trying again would prove nothing.
+    /// A block file could not be flushed. This is never retried, even on a full disk, because a
+    /// later flush could succeed although the data was lost.
     #[error("make block file durable")]
     Flush(#[source] DiskError),
     /// A block file was deleted, replaced or cut short.
@@ -76,7 +77,7 @@ pub enum ChunkStoreError {
         #[source]
         source: DecodeError,
     },
-    /// The group has gone back in time, and this replica holds data of the history that it left.
+    /// The group's log was rolled back, and this replica holds data from the discarded entries.
     #[error("the replica holds writes that its group has taken back")]
     Diverged,
     /// An earlier checkpoint failed, so nothing can be made durable any more.
@@ -136,7 +137,8 @@ pub(crate) async fn blocking<T: Send + 'static>(
     ogee_common::sim::spawn_blocking(work).await.map_err(|_| ChunkStoreError::Stopped)?
 }
 
-/// Drops a collection with `items` allocations. A large one would hold up the event loop.
+/// Drops a collection with `items` allocations, on the blocking pool if it is large enough to delay
+/// the event loop.
 pub(crate) fn drop_large<T: Send + 'static>(collection: T, items: usize) {
     const ITEMS_MAX: usize = 4096;
     if items > ITEMS_MAX && tokio::runtime::Handle::try_current().is_ok() {

@@ -28,7 +28,7 @@ pub(crate) fn byte_count(extent: &Extent) -> usize {
     usize::try_from(block_count(extent) * BLOCK_BYTES).expect("an extent fits in memory")
 }
 
-/// Appends an extent to a list, as a part of the last one if it follows that.
+/// Appends an extent to a list, or extends the last one if the two are adjacent.
 pub(crate) fn push_extent(list: &mut Vec<Extent>, extent: Extent) {
     match list.last_mut() {
         Some(last) if last.end == extent.start => last.end = extent.end,
@@ -75,8 +75,8 @@ impl SlabBits {
         None
     }
 
-    /// The length of the longest run of clear bits. It overlooks those inside one word, so below 63
-    /// the answer may be too low.
+    /// The length of the longest run of clear bits. Runs in the interior of one 64-bit word are
+    /// ignored, so a result below 63 may be too low.
     pub(crate) fn longest_gap(&self) -> u64 {
         let mut longest = 0;
         let mut gap = 0;

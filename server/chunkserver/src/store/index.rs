@@ -1,9 +1,9 @@
-//! The index and the allocation bitmap as the metadata store holds them. Every function that takes
-//! the store blocks. Byte tables: `docs/internals/formats/chunkserver.md`.
+//! Reads and writes the index and the allocation bitmap in the metadata store. Every function that
+//! takes the store does blocking IO. Byte tables: `docs/internals/formats/chunkserver.md`.
 //!
-//! Invariant: the bitmap has exactly the blocks that the stored rows refer to, because both change
-//! in one batch. Only removing or replacing an unreadable row breaks that. Its batch then asks the
-//! next start to rebuild the bitmap from the rows.
+//! Invariant: the bitmap contains exactly the blocks that the stored rows refer to, because both
+//! change in one batch. The only exception is removing or replacing an unreadable row, whose blocks
+//! are unknown. That batch also asks the next start to rebuild the bitmap from the rows.
 
 use super::error::{ChunkStoreError, ChunkStoreErrorKind, Result};
 use super::extent::{BlockSet, SlabBits};
@@ -22,7 +22,8 @@ use std::ops::Bound;
 
 /// Records per scan, and per batch of a rebuild.
 const SCAN_RECORDS: usize = 4096;
-/// In [`TABLE_BITMAP`]: the bitmap may have blocks that no row refers to.
+/// If this key exists in [`TABLE_BITMAP`], the bitmap may contain leaked blocks and must be
+/// rebuilt.
 const REBUILD_KEY: &[u8] = b"rebuild";
 
 /// Visits the records whose keys start with `prefix`, in order.
@@ -51,7 +52,8 @@ pub(crate) fn unless_damaged<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Like [`unless_damaged`], also for a read that has met a damaged part of the metadata store.
+/// Like [`unless_damaged`], but also returns `None` if the read hit corruption in the metadata
+/// store itself.
 pub(crate) fn unless_unreadable<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.kind() == ChunkStoreErrorKind::MetaCorrupt => Ok(None),
@@ -78,8 +80,8 @@ pub fn checkpoint_index(meta: &dyn MetaStore, copyset: CopysetId) -> Result<u64>
     Ok(applied.map_or(u64::MAX, |applied| applied.pos.map_or(0, |pos| pos.index)))
 }
 
-/// Reads a row with its patch. That takes two steps, so the result is void if a checkpoint wrote
-/// the row meanwhile.
+/// Reads a row and applies its patch. These are two separate reads, so the caller must discard the
+/// result if a checkpoint wrote the row meanwhile.
 pub fn read_row(meta: &dyn MetaStore, copyset: CopysetId, key: RowKey) -> Result<Option<Row>> {
     decode_row(copyset, key, |key| Ok(meta.get(TABLE_ROW, key)?))
 }
@@ -108,7 +110,8 @@ pub(crate) fn read_version(
     version: VersionKey,
     rows: u16,
 ) -> Result<Vec<(RowKey, Option<Row>)>> {
-    // A scan is cheaper than many single reads, but those lose less to damage.
+    // Prefer one scan to many point reads, but fall back to those if the scan hits corruption,
+    // because they lose fewer rows.
     let scan = || Ok(meta.scan_prefix(TABLE_ROW, &version.encode(copyset), usize::MAX)?);
     let scanned = if rows.count_ones() > 2 { unless_unreadable(scan())? } else { None };
     let mut scanned = scanned.map(BTreeMap::from_iter);
@@ -243,13 +246,14 @@ pub(crate) fn read_bitmap(meta: &dyn MetaStore) -> Result<Option<BlockSet>> {
     Ok(unless_damaged(scanned)?.map(|()| blocks))
 }
 
-/// Replaces the bitmap with the blocks of all readable rows. Stores the others as lost, so that
-/// none can come back when its blocks have been reused. Nothing else may use the store.
+/// Replaces the bitmap with the blocks of all readable rows. Unreadable rows are overwritten as
+/// lost, so that they cannot become readable again after their blocks have been reused. The store
+/// must not be in use.
 pub(crate) fn rebuild_bitmap(meta: &dyn MetaStore) -> Result<BlockSet> {
     tracing::warn!("rebuilding the allocation bitmap from the index");
     let mut blocks = BlockSet::default();
     let mut batch = Batch::new();
-    // Until the last batch, a crash leads to another rebuild.
+    // The request stays until the last batch, so that a crash causes another rebuild.
     request_bitmap_rebuild(&mut batch);
     let write_if_large = |batch: &mut Batch| -> Result<()> {
         if batch.len() >= SCAN_RECORDS {
@@ -259,7 +263,8 @@ pub(crate) fn rebuild_bitmap(meta: &dyn MetaStore) -> Result<BlockSet> {
     };
     scan(meta, TABLE_VERSION, &[], |(key, record)| {
         let Some((copyset, version, stored)) = decode_version(&key, &record) else {
-            // The rescue at the next start finds its rows, so their blocks must not be reused.
+            // Fail instead of skipping the version. The index rescue at the next start will recover
+            // its rows, so their blocks must not be reused.
             return Err(ChunkStoreError::Record { what: "version record" });
         };
         let mut record = VersionRecord { blocks: 0, saved_blocks: 0, ..stored };

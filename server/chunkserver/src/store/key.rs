@@ -23,7 +23,7 @@ pub const TABLE_ROW: Table = Table::new(19, "row");
 pub const TABLE_BITMAP: Table = Table::new(20, "bitmap");
 /// Per slab that was taken from the file system: an empty value.
 pub const TABLE_SLAB: Table = Table::new(21, "slab");
-/// The work that the cleaner has left. Its loss harms no data.
+/// The cleaner's pending work. Losing these records harms no data.
 pub const TABLE_CLEANER: Table = Table::new(29, "cleaner");
 
 /// Second part of a [`TABLE_COPYSET`] key: applied position and membership.
@@ -142,7 +142,7 @@ pub fn copyset_key(copyset: CopysetId, kind: u8) -> Vec<u8> {
 /// Key of a layer in [`TABLE_LAYER`]; also the prefix of its versions and rows.
 #[must_use]
 pub fn layer_key(copyset: CopysetId, layer: LayerId) -> Vec<u8> {
-    // With room for the longest key that begins with it.
+    // Reserve enough capacity for the longest key with this prefix, which is that of a patch.
     let mut key = Vec::with_capacity(26);
     key.extend_from_slice(&copyset.0.to_be_bytes());
     key.extend_from_slice(&layer.0.to_be_bytes());

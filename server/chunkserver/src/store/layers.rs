@@ -57,7 +57,7 @@ pub struct LayerInfo {
     pub deleted_through: Option<LayerId>,
     /// Seqs that are no longer readable.
     pub merged: MergedSeqs,
-    /// It has all pages of its restore or import, or they are marked as lost.
+    /// Whether the layer's restore or import has ended: every page is present or marked as lost.
     pub is_filled: bool,
 }
 
@@ -134,7 +134,8 @@ pub struct LayerTable {
 }
 
 impl LayerTable {
-    /// The record under this id. Most deleted layers have none: see [`Self::check_not_gone`].
+    /// The record stored under this id. Most deleted layers have no record of their own, so use
+    /// [`Self::check_not_gone`] to test for deletion.
     #[must_use]
     pub fn get(&self, layer: LayerId) -> Option<&LayerInfo> {
         self.layers.get(&layer)
@@ -194,7 +195,8 @@ impl LayerTable {
         }
     }
 
-    /// Refuses a deleted layer. This is the only check of a copy-up or a reclaim: no fence applies.
+    /// Refuses a deleted layer. Copy-ups and reclaims need only this check, because fences do not
+    /// apply to them.
     pub fn check_not_gone(&self, layer: LayerId) -> Result<(), LayerRefusal> {
         if self.is_gone(layer) { Err(LayerRefusal::LayerGone) } else { Ok(()) }
     }
@@ -301,7 +303,8 @@ impl LayerTable {
         Ok(())
     }
 
-    /// Whether this copyset has seen the end of a layer's restore or import. A deletion came later.
+    /// Whether this copyset has seen the end of a layer's restore or import. A deleted layer counts
+    /// as filled, because its deletion came later in the log.
     pub(crate) fn was_filled(&self, layer: LayerId) -> bool {
         self.is_gone(layer) || self.get(layer).is_some_and(|info| info.is_filled)
     }
@@ -339,7 +342,8 @@ impl LayerTable {
         self.change(first).deleted_through = Some(last);
     }
 
-    /// Whether the table has more than a single tombstone for these ids.
+    /// Whether `drop_layers` would simplify the table, because these ids have records other than a
+    /// single tombstone.
     pub(crate) fn can_merge(&self, ids: &RangeInclusive<LayerId>) -> bool {
         let first = self.tombstone(*ids.start()).map_or(*ids.start(), |span| *span.start());
         let mut records = self.layers.range(first..=*ids.end());

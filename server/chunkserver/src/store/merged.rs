@@ -33,7 +33,7 @@ impl MergedSeqs {
     /// The first readable seq at or above `seq`.
     #[must_use]
     pub fn readable_from(&self, seq: VolumeSeq) -> VolumeSeq {
-        // Nobody ever reads at the seq of the base version.
+        // Seq 0 belongs to the base version and is never read directly.
         let seq = VolumeSeq(seq.0.max(1));
         let at = self.0.partition_point(|span| *span.end() < seq.0);
         let span = self.0.get(at).filter(|span| span.contains(&seq.0));

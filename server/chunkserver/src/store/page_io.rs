@@ -1,8 +1,9 @@
 //! Verified page reads.
 //!
-//! Invariant: a page comes from a block that belonged to it during the whole read, and matches its
-//! checksum. The checksum alone would not prove whose data a reused block holds. Mismatches are
-//! listed in [`PagesRead::bad`], and their bytes are wiped.
+//! Invariant: a page is read from a block that belonged to it during the whole read, and matches
+//! its checksum. The checksum alone is not enough, because a reused block could hold other data
+//! with the same checksum. Pages that fail are listed in [`PagesRead::bad`], and their bytes are
+//! zeroed.
 
 use super::block_files::FILE_BLOCKS;
 use super::compression::{PageAddress, decompress};
@@ -22,7 +23,8 @@ use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Attempts before a read takes the write lock, which makes all writes wait for the device.
+/// The number of attempts before a read falls back to the write lock, which makes all writes wait
+/// for that read.
 const UNLOCKED_ATTEMPTS: usize = 2;
 
 /// More compressed pages than this are decompressed on another thread. Each takes about 7 µs.
@@ -74,8 +76,9 @@ pub(crate) fn plain_blocks(sources: &[PageSource]) -> impl Iterator<Item = (usiz
     sources.iter().enumerate().filter_map(|(i, source)| Some((i, source.plain_block()?)))
 }
 
-/// Where the blocks of a read go in its buffer. A plain page is read into its own place. The blocks
-/// of compressed pages are read into further places behind the last page.
+/// Where the blocks of a read go in its buffer, which is divided into 4 KiB *places*. A plain page
+/// is read directly into its final place. The blocks of compressed pages are read into extra places
+/// after the last page.
 pub(crate) struct ReadLayout<'a> {
     sources: &'a [PageSource],
     further_blocks: Vec<u64>,
@@ -172,7 +175,8 @@ impl CopysetStore {
         Ok(None)
     }
 
-    /// Like [`CopysetStore::read_pages`], but no block can be freed, so a good read is final.
+    /// Like [`CopysetStore::read_pages`], under the write lock. No block can be freed meanwhile, so
+    /// the read needs no check for reused blocks.
     pub(crate) async fn read_pages_locked(
         self: &Arc<Self>,
         _guard: &WriteGuard<'_>,
@@ -183,7 +187,8 @@ impl CopysetStore {
         for address in read.bad.iter().filter_map(|i| read.sources[*i].address()) {
             self.process.pool.files.bad_sectors.lock().note_bad_page(address.blocks());
         }
-        // An entry gives up a bad page permanently, and a read may fail only once.
+        // Retry once, because the failure may be transient and an entry that finds a bad page marks
+        // it as damaged permanently.
         if read.bad.is_empty() { Ok(read) } else { self.fill(read.sources).await }
     }
 
@@ -261,7 +266,8 @@ impl CopysetStore {
     ) -> Result<PagesRead> {
         let pool = &self.process.pool;
         let layout = ReadLayout::of(&sources);
-        // It holds old data. Each page is zeroed here, or filled completely, or wiped as bad.
+        // The buffer is recycled and still holds old data, which must not leak. So every page is
+        // either zeroed here, filled completely, or zeroed below as bad.
         let mut bytes = Buffer::take((sources.len() + layout.further_blocks.len()) * PAGE);
         for (page, source) in bytes.chunks_exact_mut(PAGE).zip(&sources) {
             if source.address().is_none() {
@@ -338,7 +344,8 @@ impl CopysetStore {
             PageSource::Data { crc, .. } => *crc,
             _ => ZERO_PAGE_CRC,
         });
-        // Mostly holes are cheaper to skip than to verify.
+        // Verify all pages in one call if most have data. Otherwise it is cheaper to skip the holes
+        // and verify the data pages individually.
         let is_dense = 2 * sources.iter().filter_map(PageSource::address).count() > sources.len();
         let all_match = is_dense && is_undamaged(0, pages, crcs);
         let is_bad = |i: &usize| match sources[*i] {
@@ -355,9 +362,8 @@ impl CopysetStore {
         Ok(PagesRead { sources, bytes, bad })
     }
 
-    /// Reads the blocks of a failed read one by one into their places, and returns the places that
-    /// fail. One bad sector fails all reads of its folio in the page cache, so these are direct
-    /// reads.
+    /// Retries a failed read block by block, and returns the buffer places that still fail. It uses
+    /// direct IO, because one bad sector fails every buffered read of its folio.
     async fn read_singly(&self, blocks: Vec<(usize, u64)>, bytes: &mut [u8]) -> Result<Vec<usize>> {
         let first = blocks.first().map(|(_, block)| *block);
         let read = self.process.on_pool(move |pool| {

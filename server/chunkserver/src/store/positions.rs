@@ -1,4 +1,5 @@
-//! Where a replica's data stands in the log, beyond its applied position. Pure.
+//! Tracks the log positions of data that a Raft snapshot install has fetched ahead of the replica's
+//! applied position. Does no IO.
 //!
 //! A *column* is all versions of all layers with one chunk index. Only a deletion of layers touches
 //! more than one. So an install can bring each column to a log position of its own.
@@ -12,11 +13,12 @@ use ogee_raft::api::LogPos;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Chunk indexes. They have 32 bits, so the end of the last one needs more.
+/// A range of chunk indexes. The type is `u64` because the exclusive end can be 2^32.
 pub type Columns = Range<u64>;
 /// Every chunk index.
 pub const ALL_COLUMNS: Columns = 0..1 << 32;
-/// A replica that has missed more leaders cannot tell which of its log entries were committed.
+/// The number of terms that `TermEnds` remembers. A replica that has missed more terms cannot tell
+/// which of its log entries were committed.
 const TERMS_KEPT: usize = 64;
 
 pub(crate) fn put_pos(pos: LogPos, out: &mut Vec<u8>) {
@@ -90,8 +92,8 @@ impl ColumnPositions {
     }
 }
 
-/// The last applied entry of each recent term, oldest first. It outlasts the log, and so tells a
-/// lagging replica which of its own entries were committed.
+/// The last applied entry of each recent term, oldest first. The list survives log truncation, so
+/// it can tell a lagging replica which of its own entries were committed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TermEnds(Vec<LogPos>);
 

@@ -1,7 +1,9 @@
 //! [`CopyProgress`]: how far a replica's copy from another one has come.
 //!
-//! A *copy* is a series of installs without a long pause. Invariant: it counts only pages from
-//! before it began, so what is left shrinks however fast guests write.
+//! A *copy* is a series of Raft snapshot installs without a long pause.
+//!
+//! Invariant: progress counts only pages that were written before the copy began, so the remainder
+//! shrinks however fast guests write.
 
 use ogee_common::clock::{self, Instant};
 use ogee_proto::mds;
@@ -20,8 +22,9 @@ pub(crate) struct CopyProgress {
     install: InstallProgress,
 }
 
-/// The sender can cheaply tell the *weight* of all changed versions, but not how many of their
-/// pages have changed. So the deltas so far say what a unit of weight costs.
+/// The progress of one install. The sender can cheaply report the *weight* (data blocks) of all
+/// changed versions, but not how many of their pages have changed. So the remaining bytes are
+/// extrapolated from the bytes per weight of the deltas so far.
 #[derive(Debug, Default)]
 struct InstallProgress {
     total_weight: u64,

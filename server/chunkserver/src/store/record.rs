@@ -165,7 +165,7 @@ pub struct RecoveryRecord {
     pub terms: TermEnds,
     /// Which pages may be compressed.
     pub cold: ColdMark,
-    /// The cold index with which this replica's cleaner has last gone through all rows.
+    /// The cold index of the last compression pass that this replica completed.
     pub compressed_index: u64,
 }
 
@@ -198,7 +198,7 @@ pub(crate) fn put_cold_mark(mark: ColdMark, out: &mut Vec<u8>) {
     mark.fields().into_iter().for_each(|field| put_varint(field, out));
 }
 
-/// A record ends before the mark if its copyset has never had one.
+/// Decodes the optional cold mark. It is omitted if the copyset has never had one.
 pub(crate) fn take_cold_mark(fields: &mut FieldReader<'_>) -> Result<ColdMark> {
     if fields.rest().is_empty() {
         return Ok(ColdMark::default());
@@ -222,7 +222,7 @@ pub struct VersionRecord {
     pub needs_repair: bool,
     /// Pages with stored data, whether plain or compressed.
     pub blocks: u16,
-    /// How many blocks fewer they take because of compression.
+    /// The number of blocks that compression saves. It can be negative.
     pub saved_blocks: i16,
 }
 

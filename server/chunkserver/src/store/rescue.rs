@@ -1,8 +1,8 @@
 //! Copies what is readable of a damaged index into a new metadata store
 //! (`docs/internals/index-damage.md`). Every function blocks.
 //!
-//! Invariant: what cannot be read is stored as damaged, never left out. A missing row or version
-//! would let reads through to older data.
+//! Invariant: whatever cannot be read is stored as damaged, never left out. Otherwise reads would
+//! fall through a missing row or version and silently return older data.
 
 use super::error::Result;
 use super::index::{self, unless_unreadable};
@@ -16,7 +16,7 @@ use ogee_common::id::{CopysetId, LayerId};
 use ogee_disk::{Batch, Durability, MetaStore, Table};
 use std::collections::BTreeSet;
 
-/// No record decodes from this. Its replica fails to load, and is rebuilt.
+/// A value that never decodes, so that its replica fails to load and is rebuilt.
 const DAMAGED_RECORD: &[u8] = &[];
 
 fn put(meta: &dyn MetaStore, table: Table, key: &[u8], record: &[u8]) -> Result<()> {
@@ -67,7 +67,8 @@ pub fn copy_index(
     Ok(given_up)
 }
 
-/// Every version has a record and at least one row, so either table lists them all.
+/// Lists a copyset's versions from the version table or, if that is unreadable, from the row table.
+/// Either is complete, because every version has a record and at least one row.
 fn list_versions(meta: &dyn MetaStore, copyset: CopysetId) -> Result<Option<BTreeSet<VersionKey>>> {
     for table in [TABLE_VERSION, TABLE_ROW] {
         let mut versions = BTreeSet::new();
@@ -82,7 +83,7 @@ fn list_versions(meta: &dyn MetaStore, copyset: CopysetId) -> Result<Option<BTre
     Ok(None)
 }
 
-/// Copies a version's readable rows. Its record follows from them, if it is lost.
+/// Copies a version's readable rows and its record. A lost record is derived from the rows.
 fn copy_version(
     from: &dyn MetaStore,
     to: &dyn MetaStore,
@@ -93,7 +94,8 @@ fn copy_version(
     let stored = unless_unreadable(from.get(TABLE_VERSION, &key).map_err(Into::into))?.flatten();
     let stored = stored.and_then(|record| VersionRecord::decode(&key, &record).ok());
     let mut derived = VersionRecord { needs_repair: true, ..VersionRecord::default() };
-    // Single reads lose less than a scan, because they skip tables that lack the key.
+    // Point reads hit less corruption than a scan, because they skip the SST files that lack the
+    // key.
     for number in rows_of(stored.map_or(u16::MAX, |record| record.rows)) {
         let row_key = version.row(number).encode(copyset);
         let last_index =
@@ -111,7 +113,8 @@ fn copy_version(
     put(to, TABLE_VERSION, &key, &stored.unwrap_or(derived).encode(&key))
 }
 
-/// No stored row has the effect of a later entry. 0 for a replica that will never apply one again.
+/// An upper bound for the last index of any stored row. Returns 0 if the records are unreadable, in
+/// which case the replica never applies another entry.
 fn newest_index(meta: &dyn MetaStore, copyset: CopysetId) -> Result<u64> {
     let applied = unless_unreadable(index::read_applied(meta, copyset))?.unwrap_or_default();
     let RecoveryRecord { ahead, .. } =

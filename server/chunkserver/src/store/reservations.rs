@@ -86,8 +86,9 @@ enum Reservation {
 pub(crate) struct Reservations(BTreeMap<LogPos, Reservation>);
 
 impl Reservations {
-    /// Reserves the blocks of the references above index `checkpoint`, after a restart. It skips a
-    /// reference that is malformed or whose blocks are in use. Applying that fails the replica.
+    /// After a restart, reserves the blocks of the log's references above index `checkpoint`. A
+    /// reference that is malformed, or whose blocks are in use, is skipped; applying its entry
+    /// later fails the replica.
     pub(crate) fn claim(allocator: &mut Allocator, references: &[Bytes], checkpoint: u64) -> Self {
         let mut all = Self::default();
         for shadow in references.iter().flat_map(|reference| ShadowWrite::decode(reference)) {
@@ -141,7 +142,8 @@ impl Reservations {
         extents.cloned().collect()
     }
 
-    /// The copyset has gone back to its last checkpoint.
+    /// Marks all applied reservations as merely written, because the copyset has returned to its
+    /// last checkpoint and will apply their entries again.
     pub(crate) fn forget_applied(&mut self) {
         for reservation in self.0.values_mut() {
             if let Reservation::Applied(shadow) = reservation {
@@ -150,7 +152,8 @@ impl Reservations {
         }
     }
 
-    /// Ends what a checkpoint at `index` covers. Returns the blocks that no row has gained.
+    /// Ends the reservations that a checkpoint at `index` covers. Returns the blocks of those that
+    /// were never applied, for the caller to free.
     pub(crate) fn end(&mut self, index: u64) -> BlockSet {
         let mut unused = BlockSet::default();
         for (_, reservation) in self.0.extract_if(.., |pos, _| pos.index <= index) {

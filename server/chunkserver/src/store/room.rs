@@ -1,9 +1,14 @@
-//! What a follower takes from its leader when its disk runs out (`docs/internals/full-disks.md`).
+//! Decides which entries a follower accepts when its disk is nearly full
+//! (`docs/internals/full-disks.md`).
 //!
-//! Invariants: entries that add no data are never refused. A replica that its copyset can spare
-//! leaves the reserve alone. An entry is taken without the blocks to apply it only if it cannot
-//! commit otherwise and the leader has stopped accepting new data, because all deletions would wait
-//! behind it.
+//! Invariants:
+//!
+//! - Entries that add no data are never refused.
+//!
+//! - A replica that its copyset can do without does not use the disk's reserve.
+//!
+//! - An entry is accepted without enough blocks to apply it only if it could not commit otherwise
+//!   and the leader has stopped accepting new data. Refusing it would block all later deletions.
 
 use super::copyset_store::CopysetStore;
 use super::pages::PageSet;
@@ -17,12 +22,14 @@ use std::collections::BTreeMap;
 /// What a replica does while its disk is full. The MDS decides.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum FullDiskRole {
-    /// It refuses new data, and falls behind.
+    /// The copyset can do without this replica, so it refuses new data and falls behind.
     #[default]
     Spared,
-    /// Like `Spared`, but it takes a Raft snapshot, which will not make it larger.
+    /// Like `Spared`, but the replica accepts a Raft snapshot, because that will not make it
+    /// larger.
     Fitting,
-    /// It stays in step for as long as the new data fits into its reserve.
+    /// The copyset needs this replica, so it accepts new data for as long as that fits into the
+    /// reserve.
     Needed,
 }
 
@@ -31,8 +38,8 @@ pub(super) struct FollowerRoom {
     role: FullDiskRole,
     /// The blocks that entries in the log may still take, by index.
     promised: BTreeMap<u64, u64>,
-    /// The end of the last request, if its data did not fit. Until that entry is applied, the free
-    /// space does not show that the disk is used up.
+    /// The last index of the latest append request if its data did not fit, otherwise 0. Until that
+    /// entry is applied, the measured free space does not show that the disk is full.
     overdrawn_until: u64,
 }
 
@@ -47,7 +54,7 @@ fn blocks_of(command: &Command) -> u64 {
 }
 
 impl CopysetStore {
-    /// Records what the MDS said.
+    /// Sets the role that the MDS has assigned to this replica.
     pub fn set_full_disk_role(&self, role: FullDiskRole) {
         self.room.lock().role = role;
     }
@@ -80,7 +87,8 @@ impl RoomCheck for CopysetStore {
         if process.space_state() == SpaceState::Available {
             return true;
         }
-        // The heartbeat reports a disk that cannot be measured.
+        // Accept the entries if the free space cannot be measured. The heartbeat reports that
+        // failure.
         let (Ok(space), Ok(room)) = (process.refresh_space(), process.pool.growth_blocks()) else {
             return true;
         };

@@ -19,7 +19,7 @@
 //! until another replica says which. Meanwhile it may keep a block that could turn out to be right.
 //!
 //! Invariants: only an unsettled page becomes absent, and `last_index` never falls. Addresses are
-//! private to a replica; all else is a function of the log, except for damage.
+//! private to a replica; everything else is determined by the log, except for damage.
 
 use super::compression::{CompressedPages, PageAddress};
 use super::error::Result;
@@ -30,7 +30,7 @@ use ogee_common::checksum::crc32c;
 use ogee_common::limits::PAGES_PER_ROW;
 use smallvec::SmallVec;
 
-/// A record with fewer data pages is cheap enough to rewrite.
+/// A row with fewer data pages than this is always stored whole, because that is cheap enough.
 const PATCHED_ROW_PAGES_MIN: usize = 64;
 /// A patch has at most this many pages.
 const PATCH_PAGES_MAX: usize = 24;
@@ -46,7 +46,7 @@ pub(crate) const UNSETTLED: u64 = 1 << 63;
 /// The write index of a page that a salvage has marked as lost. No replica ever had its content.
 pub(crate) const NEVER_WRITTEN: u64 = 0;
 
-/// Whether a write index names a content that some replica may have.
+/// Whether a write index identifies real content, which some replica may have.
 pub(crate) const fn is_written(write_index: u64) -> bool {
     write_index != NEVER_WRITTEN && write_index < UNSETTLED
 }
@@ -56,8 +56,8 @@ pub(crate) const fn is_written(write_index: u64) -> bool {
 pub struct Row {
     /// Raft index of the last entry that changed the row.
     pub last_index: u64,
-    /// Index of the last merge or flatten that gave it pages with an earlier write index; 0 for
-    /// none. No later entry has changed the true state of an unsettled page.
+    /// The index of the last merge or flatten that added pages with an earlier write index, or 0.
+    /// No later entry has changed the true state of an unsettled page.
     pub inherited_index: u64,
     /// Pages with a block and a checksum.
     mapped: PageSet,
@@ -67,15 +67,15 @@ pub struct Row {
     crcs: SmallVec<[u32; 4]>,
     /// The mapped pages that are compressed, if there are any. The others are *plain*.
     compressed: Option<Box<CompressedPages>>,
-    /// The plain pages with a write index up to this one have turned out to be incompressible.
+    /// Plain pages with a write index up to this one were tried and found incompressible.
     tried_index: u64,
     /// Plain pages whose block does not follow that of the page before.
     extent_starts: PageSet,
-    /// The block of each of those.
+    /// The first block of each extent in `extent_starts`.
     addresses: SmallVec<[u64; 2]>,
     /// Held pages whose write index is not that of the page before.
     write_index_starts: PageSet,
-    /// The write index of each of those.
+    /// The write index for each page in `write_index_starts`.
     write_indexes: SmallVec<[u64; 2]>,
     /// Pages whose write index has [`UNSETTLED`].
     unsettled: PageSet,
@@ -126,7 +126,8 @@ pub(crate) enum RowForm {
 }
 
 impl Row {
-    /// Stands for a row that cannot be read, and that no entry above `last_index` has changed.
+    /// Returns the placeholder for an unreadable row, in which all pages are unsettled. No entry
+    /// above `last_index` may have changed the row.
     pub(crate) fn lost(last_index: u64) -> Self {
         let mut row = Self { last_index, inherited_index: last_index, ..Self::default() };
         for page in 0..PAGES_PER_ROW {
@@ -163,8 +164,9 @@ impl Row {
         self.held().minus(self.unsettled)
     }
 
-    /// Gives the unsettled pages the states and write indexes that they have in `truth`, as far as
-    /// that knows them. Passes each block that turns out to be outdated to `release`.
+    /// Gives the unsettled pages the states and write indexes that they have in `truth`, a peer's
+    /// copy of the row. Pages that are unsettled there too stay unsettled. Passes each block that
+    /// turns out to be outdated to `release`.
     pub(crate) fn settle(&mut self, truth: &Self, release: impl FnMut(u64)) {
         let pages = self.unsettled.minus(truth.unsettled);
         let mut new = self.only(self.held().minus(pages));
@@ -259,8 +261,8 @@ impl Row {
         }
     }
 
-    /// Takes over these pages of `other`, as far as it holds them, with their write indexes and
-    /// blocks. Passes each block that this replaces to `release`.
+    /// Copies those of `pages` that `other` holds, with their write indexes and block addresses.
+    /// Passes each block that this replaces to `release`.
     pub fn copy_from(&mut self, other: &Self, pages: PageSet, mut release: impl FnMut(u64)) {
         self.changed_by(other.last_index);
         self.inherited_index = self.inherited_index.max(other.inherited_index);
@@ -295,8 +297,8 @@ impl Row {
         self.mapped.minus(self.compressed())
     }
 
-    /// How many blocks fewer the row takes than it has mapped pages. This is negative if the few
-    /// frames that overwrites have left touch two blocks each.
+    /// The number of blocks that compression saves in this row. It can be negative if overwrites
+    /// have left only a few frames, each of which spans two blocks.
     pub(crate) fn saved_blocks(&self) -> i16 {
         let count = |number: usize| i16::try_from(number).expect("a row has 256 pages");
         self.compressed
@@ -324,7 +326,8 @@ impl Row {
         later
     }
 
-    /// The pages to compress or pack again, if that promises to free an eighth of the row's blocks.
+    /// The cold pages to compress and the compressed pages to repack. Empty unless that is expected
+    /// to free at least an eighth of the row's blocks.
     pub(crate) fn worth_compressing(&self, cold_index: u64) -> PageSet {
         let untried = self.written_after(self.plain(), self.tried_index);
         let untried = untried.minus(self.written_after(untried, cold_index));
@@ -400,18 +403,19 @@ impl Row {
         self.last_index = self.last_index.max(index);
     }
 
-    /// Like [`Row::write`], but the page keeps its write index. A new one gets the row's last
-    /// index.
+    /// Like [`Row::write`], but the page keeps its write index. A page that was absent gets the
+    /// row's last index.
     pub fn set(&mut self, page: u32, state: PageState) -> Extent {
         self.write(page, state, self.write_index(page).unwrap_or(self.last_index))
     }
 
-    /// Changes a page, and returns the blocks that the row has lost by that; at most two. Panics
-    /// for [`PageState::Absent`].
+    /// Changes a page, and returns the blocks (at most two) that the row no longer uses. Panics for
+    /// [`PageState::Absent`].
     pub fn write(&mut self, page: u32, state: PageState, write_index: u64) -> Extent {
         assert!(page < PAGES_PER_ROW, "a page number is relative to its row");
         let (old, new) = (self.block(page), state.plain_block());
-        // An old page arrives from a merge, a flatten or a repair, and has not been tried.
+        // A merge, flatten or repair can add a page with an old write index. Lower `tried_index`,
+        // so that the cleaner still tries to compress that page.
         if write_index <= self.tried_index
             && new.is_some()
             && (old.is_none() || self.write_index(page) != Some(write_index))
@@ -476,7 +480,8 @@ impl Row {
         self.patched.is_some()
     }
 
-    /// Decides how a checkpoint stores the row, and assumes from now on that it did.
+    /// Decides whether a checkpoint stores the whole row or a patch, and updates the row on the
+    /// assumption that the checkpoint succeeds.
     pub(crate) fn begin_store(&mut self) -> RowForm {
         if self.patched.is_some_and(|patched| patched.len() <= PATCH_PAGES_MAX) {
             return RowForm::Patch;
@@ -522,7 +527,8 @@ impl Row {
         self.crcs.iter().for_each(|crc| out.extend_from_slice(&crc.to_le_bytes()));
     }
 
-    /// Reads what [`Row::put`] wrote. The blocks are numbered from 0, as the pages of a message.
+    /// Reads what [`Row::put`] wrote. The data pages get block numbers from 0 upwards, which are
+    /// their positions in the message.
     pub(crate) fn take(fields: &mut FieldReader<'_>) -> Result<Self> {
         let mut row = Self::take_states(fields)?;
         row.take_write_indexes(fields)?;
@@ -556,7 +562,8 @@ impl Row {
         Ok(())
     }
 
-    /// All pages are born at the last index.
+    /// Reads the page states and checksums. Every page gets the row's last index as its write
+    /// index.
     fn take_states(fields: &mut FieldReader<'_>) -> Result<Self> {
         let mut row = Self { last_index: fields.u64()?, ..Self::default() };
         row.mapped = take_pages(fields)?;
@@ -590,7 +597,7 @@ impl Row {
         for address in &self.addresses {
             body.extend_from_slice(&address.to_le_bytes()[..ADDRESS_BYTES]);
         }
-        // A row that one large write has made needs no write indexes.
+        // Omit the write indexes if they all equal `last_index`, as after one large write.
         let was_tried = self.tried_index > 0 || self.compressed.is_some();
         if was_tried
             || self.inherited_index > 0

@@ -1,7 +1,8 @@
-//! [`RunningReads`]: the blocks that readers of a copyset use without the write lock.
+//! [`RunningReads`] detects when a block is freed while a read without the write lock is using it.
 //!
-//! Invariant: a read is listed from the lookup of its blocks until it ends, or until a checkpoint is
-//! about to free one of them. So a read that is still listed got its own pages' data.
+//! Invariant: a read is listed from the lookup of its blocks until it ends, or until a checkpoint
+//! is about to free one of them. So if a read is still listed when its IO completes, none of its
+//! blocks was reused for other data.
 
 use super::extent::{BlockSet, Extent};
 use parking_lot::Mutex;
@@ -17,7 +18,7 @@ struct ReadList {
 #[derive(Debug, Default)]
 pub(super) struct RunningReads(Mutex<ReadList>);
 
-/// Keeps a read listed while it lives.
+/// Keeps a read listed until the guard is dropped.
 pub(super) struct RunningRead<'a> {
     reads: &'a RunningReads,
     id: u64,
@@ -32,7 +33,7 @@ impl RunningReads {
         RunningRead { reads: self, id: list.last_id }
     }
 
-    /// Voids the reads of any of these blocks. Call it before they are freed.
+    /// Invalidates all running reads that use one of these blocks. Call it before freeing them.
     pub(super) fn void(&self, freed: &BlockSet) {
         let is_freed = |extent: &Extent| extent.clone().any(|block| freed.contains(block));
         self.0.lock().blocks.retain(|_, extents| !extents.iter().any(is_freed));

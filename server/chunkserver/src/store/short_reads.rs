@@ -1,8 +1,10 @@
-//! [`ShortReads`]: hands the row loads of one turn of the event loop to few threads.
+//! [`ShortReads`] batches the row loads of one event loop iteration onto a few blocking threads.
 //!
-//! Waking a thread costs as much as reading a row from the page cache. So quick reads share one.
-//! Invariants: no read waits for later ones to arrive. Once reads wait for a device, each gets a
-//! thread of its own, so that the device works on all at once.
+//! Waking a thread costs as much as reading a row from the page cache, so fast reads share a
+//! thread.
+//!
+//! Invariants: no read waits for later ones to arrive. When reads are slow because they reach the
+//! device, each gets its own thread, so that the device can serve them in parallel.
 
 use super::error::{ChunkStoreError, Result};
 use ogee_common::{clock, sim};
@@ -11,12 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::oneshot;
 
-/// A thread gets as many reads as should take this many microseconds.
+/// The target duration of one batch of reads, in microseconds.
 const BATCH_MICROS: u64 = 300;
-/// But at most so many, because one of them may be slow after all.
+/// The largest batch. One unexpectedly slow read delays all the others in its batch.
 const BATCH_READS_MAX: usize = 16;
 
-/// Runs on a thread, and returns what delivers its result.
+/// A read that runs on a blocking thread and returns a closure that delivers its result.
 type Read = Box<dyn FnOnce() -> Box<dyn FnOnce() + Send> + Send>;
 
 #[derive(Default)]
@@ -44,7 +46,7 @@ impl ShortReads {
         let mut queue = self.queue.lock();
         queue.push(read);
         if queue.len() == 1 {
-            // It runs after the tasks that are ready now.
+            // The new task runs after those that are ready now, so their reads join this batch.
             tokio::spawn(Arc::clone(self).hand_over());
         }
     }

@@ -1,5 +1,5 @@
-//! What a copyset holds, by layer: its contents and its disk usage. Metadata recovery has no other
-//! source for the contents.
+//! Reports what a copyset holds for each layer: an inventory and the disk usage. Recovery of the
+//! MDS's metadata depends on this inventory.
 //!
 //! | category | content |
 //! | --- | --- |
@@ -7,8 +7,9 @@
 //! | older | data visible only at older seqs: to snapshots and the layers based on them |
 //! | unread | hidden data ([`super::compaction`]) and deleted layers; both are freed soon |
 //!
-//! Invariant: the three add up to exactly the blocks of the layer's rows. A row that only one
-//! version has costs no IO. Others are reread only when a [`CountedVersion`] differs.
+//! Invariant: the three categories add up to exactly the blocks of the layer's rows. Measuring a
+//! row that exists in only one version needs no IO. Other rows are read again only when a
+//! [`CountedVersion`] has changed.
 
 use super::copyset_store::CopysetStore;
 use super::error::{Result, drop_large};
@@ -72,13 +73,14 @@ struct CountedVersion {
     read_at: VolumeSeq,
 }
 
-/// What the MDS asks about each layer, sorted by seq.
+/// For each layer, the snapshots whose space the MDS wants measured, sorted by seq.
 pub type SpaceQuestions = BTreeMap<LayerId, Arc<[SpaceQuestion]>>;
 
 /// The bytes for each question, unless they are zero.
 pub type SpaceAnswers = HashMap<SpaceQuestion, u64>;
 
-/// Books pages that were written at `from`, and written over at `until`.
+/// Adds `bytes` of pages that were written at seq `from` and overwritten at seq `until` to the
+/// question that covers this lifetime, if there is one.
 fn book(answers: &mut SpaceAnswers, asked: &[SpaceQuestion], from: u64, until: u64, bytes: u64) {
     if let Some(last) = asked[..asked.partition_point(|question| question.seq < until)].last()
         && (last.first..=last.seq).contains(&from)
@@ -193,7 +195,8 @@ impl CopysetStore {
             tokio::task::consume_budget().await;
         }
         *cache = counted;
-        // The MDS purges no trash for room that is on its way.
+        // Report data that is still being deleted, so that the MDS does not purge the trash to gain
+        // space that is about to become free anyway.
         let deleted: Vec<_> = self.state().deleted_layers().collect();
         for layer in deleted {
             let unread_bytes = self.deleted_blocks(layer).await * u64::from(PAGE_BYTES);

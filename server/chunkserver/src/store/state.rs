@@ -33,9 +33,10 @@ use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Rows queued for repair per copyset. Further ones are left to reads and the daily comparison.
+/// The most rows that a copyset queues for repair. Further damage is found again by reads and by
+/// the daily comparison of replicas.
 const REPAIR_QUEUE_ROWS_MAX: usize = 65_536;
-/// A longer queue drops the rows that no replica has.
+/// When the repair queue is longer than this, rows that no replica can repair are dropped from it.
 const LOST_ROWS_MAX: usize = 256;
 /// Queued rows to try before moving on to the next copyset. A hung replica costs seconds per row.
 const REPAIR_BATCH_ROWS: usize = 4;
@@ -48,12 +49,14 @@ pub(crate) struct Version {
     pub(crate) seq: VolumeSeq,
     pub(crate) record: VersionRecord,
     stamp: RowStamp,
-    /// Logical time of the last change to which pages hold data or zeros. Overwrites leave it.
+    /// Logical time of the last change to the set of pages that hold data or zeros. An overwrite
+    /// does not change it.
     pub(crate) reshaped: u64,
     /// Logical time of the last change to a row, even if only to an address.
     pub(crate) changed_at: u64,
-    /// For each row, its last index or a higher one. It spares an install from loading unchanged
-    /// rows. Only a version with several rows has it, from its first change in this process on.
+    /// For each row, an upper bound on its last index, so that an install need not load unchanged
+    /// rows. It is allocated when a version with more than two rows is first changed in this
+    /// process.
     row_indexes: Option<Box<[u64; ROWS_PER_CHUNK as usize]>>,
 }
 
@@ -103,8 +106,8 @@ pub(crate) struct CopysetState {
     /// The position in the metadata store.
     pub(crate) checkpointed: Applied,
     pub(crate) recovery: RecoveryRecord,
-    /// The leader proposes no writes to this row until then, so that a repair finds the replicas in
-    /// step.
+    /// The leader proposes no writes to this row until the given time, so that a repair can find
+    /// the replicas in the same state.
     pub(crate) quiesced: Option<(RowKey, Instant)>,
     /// One for each running comparison of replicas.
     pub(crate) histories: Vec<Weak<Mutex<DigestHistory>>>,
@@ -119,7 +122,8 @@ pub(crate) struct CopysetState {
     by_column: BTreeSet<(ChunkIndex, LayerId)>,
     /// For each column that has had a version in this process.
     marks: BTreeMap<ChunkIndex, ColumnMarks>,
-    /// Which columns lost versions up to this index is unknown: a start or an install came since.
+    /// Removals of versions are tracked only above this log index, because a restart or an install
+    /// loses the earlier history.
     pub(crate) removals_known_after: u64,
     pub(crate) dirty_rows: HashMap<RowKey, Arc<Row>>,
     pub(crate) dirty_versions: BTreeSet<VersionKey>,
@@ -131,13 +135,13 @@ pub(crate) struct CopysetState {
     pub(crate) taken: Vec<Extent>,
     /// Blocks that rows have lost since the last checkpoint started.
     pub(crate) released: Vec<Extent>,
-    /// Their number, with those of the running checkpoint.
+    /// The number of blocks in `released`, plus those that the running checkpoint will free.
     released_blocks: u64,
     /// Since when freed space or a rewrite has waited for a checkpoint.
     pub(crate) checkpoint_wanted_since: Option<Instant>,
     /// Chunks in which a version may hold pages that nobody can read ([`super::compaction`]).
     pub(crate) unswept: BTreeSet<ChunkKey>,
-    /// Layers in which any chunk may.
+    /// Layers in which any chunk may hold such pages.
     pub(crate) unswept_layers: BTreeSet<LayerId>,
     clock: u64,
     /// This copyset's share of the process-wide counts of dirty bytes and released blocks.
@@ -207,8 +211,8 @@ impl CopysetState {
         }
     }
 
-    /// Whether a layer may have a version with this seq or a higher one. It spares the walk through
-    /// a large layer that nobody has written lately.
+    /// Whether a layer may have a version with this seq or a higher one. This avoids walking
+    /// through a large layer that has not been written recently.
     pub(crate) fn may_reach(&self, layer: LayerId, seq: VolumeSeq) -> bool {
         self.newest_seqs.get(&layer).is_some_and(|newest| *newest >= seq)
     }
@@ -251,7 +255,8 @@ impl CopysetState {
         self.forget_version(key, self.deleted[&key.at.layer]);
     }
 
-    /// Forgets a version; the next checkpoint deletes it. The caller answers for its blocks.
+    /// Removes a version from memory, and has the next checkpoint delete its records. The caller
+    /// must release or reassign its blocks.
     pub(crate) fn remove_version(&mut self, key: VersionKey) {
         // The entry that is being applied.
         let Some(rows) = self.forget_version(key, self.applied_index() + 1) else { return };
@@ -259,7 +264,7 @@ impl CopysetState {
         self.want_checkpoint();
     }
 
-    /// Returns the mask of its rows.
+    /// Removes a version from memory as of the entry at `index`, and returns the mask of its rows.
     fn forget_version(&mut self, key: VersionKey, index: u64) -> Option<u16> {
         let versions = self.chunks.get_mut(&key.at)?;
         let i = versions.binary_search_by_key(&key.seq, |v| v.seq).ok()?;
@@ -267,7 +272,7 @@ impl CopysetState {
         if versions.is_empty() {
             self.chunks.remove(&key.at);
             self.by_column.remove(&(key.at.chunk, key.at.layer));
-            // Only a leader sweeps, so a follower would keep this for ever.
+            // Only a leader sweeps, so on a follower this entry would otherwise never be removed.
             self.unswept.remove(&key.at);
         }
         for row in rows_of(version.record.rows) {
@@ -292,7 +297,8 @@ impl CopysetState {
         deletions.fold(marks.last_removal, u64::max)
     }
 
-    /// Makes a dirty row clean. A load that began before may have read its old record.
+    /// Marks a dirty row as clean. It also changes the version's stamp, because a load that began
+    /// earlier may have read the old record.
     pub(super) fn note_stored(&mut self, key: RowKey) {
         let stored = self.take_dirty_row(key);
         assert!(stored.is_some(), "only a dirty row becomes clean");
@@ -345,7 +351,7 @@ impl CopysetState {
         if row.mapped() != mapped || row.held() != held {
             version.reshaped = now;
         }
-        // The change may have replaced its bad pages.
+        // Retry a postponed repair now, because the change may have replaced the row's bad pages.
         if let Some((until, _)) = self.repair_pauses.get_mut(&key) {
             *until = clock::now();
         }
@@ -376,7 +382,7 @@ impl CopysetState {
         self.released_blocks > 0 || !self.deleted.is_empty()
     }
 
-    /// Asks for a checkpoint soon, whatever the log does.
+    /// Requests a checkpoint soon, even if no further entries arrive.
     pub(crate) fn want_checkpoint(&mut self) {
         self.checkpoint_wanted_since.get_or_insert_with(clock::now);
     }
@@ -407,7 +413,8 @@ impl CopysetState {
         std::iter::successors(from(*ids.start()), next).collect()
     }
 
-    /// Every version, in order of layer, chunk, seq. Not for the event loop.
+    /// Every version, in order of layer, chunk and seq. There may be millions, so do not iterate
+    /// over them on the event loop.
     pub(crate) fn all_versions(&self) -> impl Iterator<Item = (VersionKey, &Version)> {
         self.chunks(ChunkKey::all_of(&ALL_LAYERS)).flat_map(|(at, versions)| {
             versions.iter().map(move |v| (VersionKey { at, seq: v.seq }, v))
@@ -419,7 +426,7 @@ impl CopysetState {
         self.chunks.len().max(self.marks.len())
     }
 
-    /// As many of the first of `columns` as one step may look at.
+    /// The longest prefix of `columns` that one step of an install may process.
     pub(crate) fn window(&self, columns: &Columns) -> Columns {
         let beyond = self.columns(columns.clone()).nth(WINDOW_COLUMNS);
         columns.start..beyond.map_or(columns.end, |(chunk, _)| chunk.0.into())
@@ -435,7 +442,7 @@ impl CopysetState {
         all.take_while(move |(chunk, _)| columns.contains(&chunk.0.into()))
     }
 
-    /// The versions of a column behind `cursor`, in order of layer and seq.
+    /// The versions of a column after `cursor`, in order of layer and seq.
     pub(crate) fn column_after(
         &self,
         chunk: ChunkIndex,
@@ -461,7 +468,8 @@ impl CopysetState {
         self.removals_known_after = self.removals_known_after.max(pos.index);
     }
 
-    /// Takes over a cold mark. Its index never falls, because pages below it may be compressed.
+    /// Adopts a new cold mark. The cold index never decreases, because pages below it may already
+    /// be compressed.
     pub(crate) fn note_cold_mark(&mut self, mark: ColdMark) {
         let cold_index = mark.cold_index.max(self.recovery.cold.cold_index);
         self.recovery.cold = ColdMark { cold_index, ..mark };
@@ -515,7 +523,8 @@ impl CopysetState {
     pub(crate) fn note_repaired(&mut self, key: RowKey) -> bool {
         self.repair_pauses.remove(&key);
         let was_queued = self.repair_queue.remove(&key);
-        // Its stored record may say that it needs repair. Each start would read it all again.
+        // Store the version's record again to clear its `needs_repair` flag. Otherwise every
+        // restart would verify all its rows again.
         if was_queued && self.version(key.version).is_some() {
             self.dirty_versions.insert(key.version);
         }
@@ -523,7 +532,7 @@ impl CopysetState {
         was_queued
     }
 
-    /// Delays the next background repair of a row: not at first, then ever longer.
+    /// Postpones the next background repair of a row, with exponential backoff that starts at zero.
     pub(crate) fn put_off_repair(&mut self, key: RowKey, pause_max: Duration) {
         if !self.repair_queue.contains(&key) {
             return;
@@ -533,8 +542,9 @@ impl CopysetState {
         self.repair_pauses.insert(key, (clock::now() + pause, 2 * pause + Duration::from_secs(1)));
     }
 
-    /// Like [`CopysetState::put_off_repair`], for a row that no peer can help with. Many of those
-    /// would crowd out the others. So they are left to reads and scrubs, unless status lists them.
+    /// Like [`CopysetState::put_off_repair`], for a row that no peer can repair. If the queue is
+    /// long, the row is dropped from it so that repairable rows are not crowded out, unless the
+    /// list of bad pages has it. Reads and scrubs find it again.
     pub(crate) fn note_lost(&mut self, key: RowKey, pause_max: Duration) {
         if self.repair_queue.len() > LOST_ROWS_MAX && !self.bad_pages.has(key) {
             self.repair_queue.remove(&key);
@@ -564,7 +574,8 @@ impl CopysetState {
         self.repair_queue.len()
     }
 
-    /// A version's record, with up-to-date flags. A deleted layer needs it too, until it is gone.
+    /// A version's record, with up-to-date flags. This also works for a deleted layer, whose
+    /// records must stay correct until they are removed.
     pub(crate) fn record_to_store(&mut self, key: VersionKey) -> Option<VersionRecord> {
         let needs_repair = self.awaits_repair(key);
         Some(VersionRecord { needs_repair, ..self.version_mut(key)?.record })

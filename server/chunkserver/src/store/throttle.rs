@@ -22,7 +22,7 @@ const BACKGROUND_REST_MAX: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub(crate) struct GuestActivity {
     requests: AtomicU64,
-    /// The last count that [`Self::is_recent`] saw, and when it first did.
+    /// The last request count that [`Self::is_recent`] saw, and when it first saw that count.
     seen: Mutex<(u64, Option<Instant>)>,
 }
 
@@ -35,7 +35,8 @@ impl GuestActivity {
         self.requests.load(Ordering::Relaxed)
     }
 
-    /// Whether a call within the last second, or this one, found new requests.
+    /// Whether guests were active recently: this call, or one within the last second, saw the
+    /// request count change.
     pub(crate) fn is_recent(&self) -> bool {
         let (count, since) = &mut *self.seen.lock();
         if std::mem::replace(count, self.count()) != *count {

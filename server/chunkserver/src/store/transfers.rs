@@ -4,8 +4,8 @@
 //!  gather rows, in batches ──> freeze, between two entries ──> serve pages ──> close
 //! ```
 //! Invariant: no block of a frozen delta is freed before its transfer ends. So the receiver gets
-//! its columns as of one instant, however slow it is and whatever guests write meanwhile. The
-//! stored bitmap knows nothing of this, so a crash leaks no block.
+//! its columns as of one instant, however slow it is and whatever guests write meanwhile. Blocks
+//! are withheld only in memory, not in the stored bitmap, so a crash leaks none.
 
 use super::copyset_store::{CopysetStore, RowReader};
 use super::delta::{Delta, DeltaRequest, PageId};
@@ -27,9 +27,10 @@ use std::time::Duration;
 const BATCH_VERSIONS: usize = 32;
 /// A request returns after gathering for this long, well before the receiver's timeout.
 const GATHER_TIME_MAX: Duration = Duration::from_millis(500);
-/// A delta lists about this many remaining versions for each page that it may hold.
+/// A delta lists at most about `LISTED_PER_PAGE * delta_pages` remaining versions.
 const LISTED_PER_PAGE: usize = 16;
-/// A receiver that is silent for this long has died. A low rate limit can make it wait for minutes.
+/// A receiver that is silent for this long is assumed dead. The limit is high because a low rate
+/// limit can pause a receiver for minutes.
 const IDLE_MAX: Duration = Duration::from_secs(600);
 /// Open transfers of one replica. Each receiver needs one.
 const TRANSFERS_MAX: usize = 8;
@@ -39,7 +40,8 @@ const ENDED: ChunkStoreError = ChunkStoreError::Fetch { what: "transfer (it has 
 /// The changed pages of a version.
 #[derive(Debug)]
 struct VersionChanges {
-    /// They are outdated if [`Version::changed_at`] differs.
+    /// The value of [`Version::changed_at`] when `rows` were gathered. If it differs now, they are
+    /// outdated.
     changed_at: u64,
     rows: Vec<(u8, Row)>,
 }
@@ -115,8 +117,8 @@ impl Transfers {
     }
 }
 
-/// The versions in `columns` that the requester lacks changes of, in order of chunk, layer and seq.
-/// Begins behind `cursor`.
+/// The versions in `columns` that have changes which the requester lacks, in order of chunk, layer
+/// and seq, starting after `cursor`.
 fn changed_versions<'a>(
     state: &'a CopysetState,
     request: &'a DeltaRequest,
@@ -281,14 +283,16 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// A delta with its position and its removals. It may cover only the first of `columns`.
+    /// Builds a delta with its position and its removals, but no rows yet. It may cover only a
+    /// prefix of `columns`.
     fn delta_without_rows(
         &self,
         state: &CopysetState,
         request: &DeltaRequest,
         columns: &Columns,
     ) -> Result<Delta> {
-        // This replica may itself have columns at several positions.
+        // After an install, this replica's own columns may be at different positions. A delta has
+        // one position, so it ends where that changes.
         let own: Vec<_> = state.recovery.ahead.runs(columns).take(2).collect();
         let pos = own[0].1.max(state.applied.pos).ok_or(ChunkStoreError::Busy)?;
         let mut end = own.get(1).map_or(columns.end, |(start, _)| *start);
@@ -331,7 +335,8 @@ impl CopysetStore {
             }
         };
         let read = self.fill(pages.iter().map(source).collect::<Result<_>>()?).await?;
-        // If the transfer has ended meanwhile, its blocks may be anybody's.
+        // Check that the transfer is still open. If it ended during the read, its blocks may have
+        // been reused for other data.
         self.transfers.lock().frozen(id)?;
         for i in &read.bad {
             self.report_damage(&read.sources[*i], pages[*i].version.at.chunk.0, pages[*i].page);

@@ -26,13 +26,14 @@ pub struct StoreTuning {
     pub writeback_bytes: usize,
     /// Free bytes below which no new data is accepted.
     pub space_reserve_bytes: u64,
-    /// Bytes of free data blocks that are kept for overwrites. A quarter must hold the largest.
+    /// Bytes of free data blocks that are kept for overwrites. A quarter of this must be enough for
+    /// the largest overwrite.
     pub headroom_bytes: u64,
     /// Delay before retrying a committed entry on a full disk.
     pub no_space_pause: Duration,
     /// Minimum size of a write that bypasses the log; `None` disables the bypass.
     pub bypass_bytes_min: Option<u32>,
-    /// For tests with little data: the cleaner also works if that gains next to nothing.
+    /// For tests with little data: run the cleaner even if it gains almost nothing.
     pub cleans_eagerly: bool,
     /// A version with at most this many needed pages is merged into the next one.
     pub fold_pages: usize,
@@ -66,12 +67,13 @@ impl Default for StoreTuning {
         if !sim::is_scaled_down() {
             return real;
         }
-        // A simulation writes little, and must still take every path.
+        // A simulation writes little data, so use small limits to reach every code path.
         Self {
             writeback_bytes: 16 << 10,
             headroom_bytes: 2 << 20,
             bypass_bytes_min: Some(8 << 10),
-            // Not everywhere, or no damage would stay unnoticed for long.
+            // Only on some chunkservers, because an eager cleaner reads so much that no corruption
+            // would stay undetected for long.
             cleans_eagerly: ogee_common::rng::share() < 0.4,
             deletion_rows: 2,
             delta_pages: 16,

@@ -1,8 +1,11 @@
-//! Plans and applies MarkLost entries. A copyset that went back to before the end of a restore or
-//! import cannot tell its missing pages from holes (`docs/internals/salvage.md`).
+//! Plans and applies MarkLost entries. If a salvage takes a copyset back to before the end of a
+//! restore or import, the pages that it has lost look like holes and would read as zeros
+//! (`docs/internals/salvage.md`).
 //!
-//! They become damaged pages of the base version. So they fail in every snapshot and clone, until a
-//! write or a discard covers them. Invariant: no page that a version holds is changed or hidden.
+//! MarkLost turns them into damaged pages of the base version, so that reading them fails in every
+//! snapshot and clone until a write or a discard covers them.
+//!
+//! Invariant: no page that a version holds is changed or hidden.
 
 use super::compaction::{BASE_SEQ, inherit_write_indexes};
 use super::copyset_store::{CopysetStore, WriteGuard};

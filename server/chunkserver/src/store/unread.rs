@@ -1,7 +1,8 @@
 //! Recognises bulk writers, such as a restore, whose data should not fill the page cache.
 //!
-//! A layer that takes 64 MiB of large writes without one read is being filled. Caching more of
-//! it costs CPU time and evicts what other guests read. This only steers the cache, never the data.
+//! A layer that receives 64 MiB of large writes without any read is assumed to be written in bulk.
+//! Caching more of it would cost CPU time and evict what other guests read. This heuristic affects
+//! only caching, never the data.
 
 use ogee_common::id::LayerId;
 use parking_lot::Mutex;
@@ -12,7 +13,8 @@ const CACHED_BYTES_MAX: u64 = 64 << 20;
 /// Beyond this many layers, all counts start again.
 const LAYERS_MAX: usize = 1024;
 
-/// For each layer, the bytes of shadow writes as a leader since its last read here.
+/// For each layer, the bytes of shadow writes that this chunkserver has made as a leader since it
+/// last served a read of the layer.
 #[derive(Debug, Default)]
 pub(crate) struct UnreadBytes(Mutex<HashMap<LayerId, u64>>);
 

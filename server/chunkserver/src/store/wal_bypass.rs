@@ -27,7 +27,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-/// A write in more pieces goes through the page cache. Direct IO would wait for each of them.
+/// A write with more extents goes through the page cache, because direct IO would wait for each
+/// extent in turn.
 const DIRECT_EXTENTS_MAX: usize = 2;
 /// A smaller write goes through the page cache, which joins it with its neighbours. Copying it
 /// costs less than a request of its own to the device.
@@ -62,7 +63,7 @@ impl ShadowJob {
     }
 }
 
-/// The shadow writes that have become durable. The others must go into the log.
+/// The shadow writes that have become durable. The data of any other job must go into the log.
 type ShadowOutcome = std::result::Result<Vec<ShadowWrite>, Arc<ChunkStoreError>>;
 
 /// The shadow writes of one copyset.
@@ -99,8 +100,8 @@ fn write_shadow_data(
     Ok(shadows)
 }
 
-/// Group commit for the small shadow writes of all copysets: whoever has the turn writes for all
-/// that wait.
+/// Group commit for the small shadow writes of all copysets: the task that holds `turn` writes all
+/// waiting batches with one flush.
 #[derive(Default)]
 pub(crate) struct ShadowQueue {
     waiting: Mutex<Vec<ShadowBatch>>,
@@ -212,7 +213,8 @@ impl CopysetStore {
     ) -> Vec<Option<Bytes>> {
         let mut jobs: Vec<ShadowJob> = vec![];
         for (pos, command) in &commands {
-            // An entry is appended again if its replacement was truncated. It is written once.
+            // The same entry can be appended twice, if the entry that replaced it was truncated in
+            // turn. Write its data only once.
             let is_new = self.reservations.lock().is_pending(*pos)
                 && !jobs.iter().any(|job| job.pos == *pos);
             // Every replica has verified the data on arrival; a follower by `WalBypass::checksum`.
@@ -288,8 +290,9 @@ impl CopysetStore {
         is_whole.then(|| [&shadow.header.encode()[..], &read.bytes].concat().into())
     }
 
-    /// Reads the blocks of a shadow write while they are reserved. Afterwards they may be
-    /// anybody's, so it reads what its pages hold now. `None` if that is another entry's data.
+    /// Reads the data of a shadow write. Once its reservation has ended, its blocks may have been
+    /// reused, so this reads the pages' current content instead. Returns `None` if another entry
+    /// has overwritten them.
     async fn read_shadow(self: &Arc<Self>, shadow: &ShadowWrite) -> Result<Option<PagesRead>> {
         let version = Self::target(&shadow.header.at);
         let is_reserved = || self.reservations.lock().get(shadow.pos).as_deref() == Some(shadow);
@@ -307,7 +310,8 @@ impl CopysetStore {
         }
         let view = ChunkView::Version(version);
         let read = self.read_pages(&view, pages_of(&shadow.header.at)).await?;
-        // After the read: a page that has its write index now had it then.
+        // Check the write indexes after reading. If they still match, the pages did not change
+        // during the read.
         let write_indexes = self.write_indexes_of(&view, pages_of(&shadow.header.at)).await?;
         Ok(write_indexes
             .iter()

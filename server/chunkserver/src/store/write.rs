@@ -50,7 +50,8 @@ use std::sync::atomic::Ordering;
 struct PatchedPage {
     page: u32,
     bytes: Vec<u8>,
-    /// The old page failed its checksum, so the new one must not get a valid one.
+    /// The old page failed its checksum, so the result must be stored as damaged. A fresh checksum
+    /// would hide the corruption.
     is_damaged: bool,
 }
 
@@ -153,7 +154,9 @@ impl CopysetStore {
         for page in pages_of(at).filter(|p| !whole.contains(p)) {
             let (source, mut old) = self.old_page(guard, at, page).await?;
             if source.is_zero() {
-                // A replica that has lost a row cannot tell, and must get the same versions.
+                // Mark the page anyway. A replica that has lost a row cannot know that the page
+                // reads as zeros and will write it, and all replicas must end up with the same
+                // versions.
                 marked.push(page);
             } else {
                 let start = at.offset.max(page * PAGE_BYTES) - page * PAGE_BYTES;
@@ -199,7 +202,8 @@ impl CopysetStore {
         }
         count(&self.process.counters.corrupt_pages);
         let copyset = self.id.0;
-        // A damaged page was logged when it was found, and there may be millions.
+        // Do not log pages that are already marked as damaged. They were logged when they were
+        // found, and there may be millions.
         if source.address().is_some() {
             tracing::error!(
                 copyset,
@@ -255,16 +259,16 @@ impl CopysetStore {
             .collect()
     }
 
-    /// Loads rows into the cache, all at the same time, so that writes need not load them one after
-    /// the other. Nothing depends on it: a write still loads a row that is missing, and meets any
-    /// error then.
+    /// Loads rows into the cache concurrently, so that writes need not load them one after the
+    /// other. This is only an optimisation, so errors are ignored: a write loads any missing row
+    /// itself and reports the error then.
     pub(crate) async fn prefetch_rows(self: &Arc<Self>, rows: Vec<RowKey>) {
         let load =
             |key| async move { drop(self.load_rows(vec![key], &mut LoadedRows::new()).await) };
         futures_util::future::join_all(rows.into_iter().map(load)).await;
     }
 
-    /// Gives pages of a version new content, all or none. The data goes to the write buffer.
+    /// Atomically gives pages of a version new content. The data goes to the write buffer.
     pub(crate) async fn store_pages(
         self: &Arc<Self>,
         guard: &WriteGuard<'_>,
@@ -276,7 +280,8 @@ impl CopysetStore {
         let (Some(first), Some(last)) = (pages.first(), pages.last()) else { return Ok(()) };
         let loaded = self.rows_to_change(target, first.0..last.0 + 1).await?;
         let needed = pages.iter().filter(|(_, new)| matches!(new, NewPage::Data { .. })).count();
-        // The block of a compressed page may stay in use, so only plain pages pay for new blocks.
+        // The write counts as an overwrite only if it frees as many blocks as it takes. Only plain
+        // pages count as freed, because a compressed page may share its block with others.
         let (mut replaced, mut paid) = (0, 0);
         for (row, in_row) in by_row(pages) {
             let old = self.loaded_row(&loaded, target.row(row));
@@ -312,14 +317,16 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// The row to start from if it is not dirty. It leaves the cache, because it will change.
+    /// Returns the clean row on which a change builds, and removes it from the cache, where it
+    /// would become stale.
     pub(crate) fn take_clean_row(&self, loaded: &LoadedRows, key: RowKey) -> Arc<Row> {
         self.process.rows.lock().remove(&(self.id, key));
         loaded.get(&key).map(|(_, row)| Arc::clone(row)).unwrap_or_default()
     }
 
-    /// Call it after an entry that fills the absent pages of a row. If some pages may be absent,
-    /// this records it as a change, so that no replica without the entry settles them.
+    /// Call this after an entry that fills the absent pages of a row. If the row has unsettled
+    /// pages, the entry may have changed their true state. Recording its index ensures that a peer
+    /// which has not applied the entry is not used to settle them.
     pub(crate) fn note_fill(
         &self,
         state: &mut CopysetState,
@@ -372,7 +379,8 @@ impl CopysetStore {
             let clean = || self.take_clean_row(loaded, key);
             state.change_row(key, clean, |row: &mut Row| {
                 row.changed_by(index);
-                // A discard of a whole volume has millions of these.
+                // Fast path for zeroing a whole row, because discarding a volume does so millions
+                // of times.
                 let is_whole = index > 0 && in_row.len() == PAGES_PER_ROW as usize;
                 if is_whole && in_row.iter().all(|(_, new)| *new == PageState::Zero) {
                     return old_blocks.extend(row.zero_all(index));
@@ -421,8 +429,9 @@ impl CopysetStore {
         cold_index > 0 && edges.filter(|edge| !edge.is_multiple_of(PAGE_BYTES)).any(is_cold)
     }
 
-    /// Whether a write must wait until versions of its chunk are merged. A hostile client can make
-    /// one with every write, and a repair lists all versions of a chunk in one message.
+    /// Whether a write must wait until versions of its chunk are merged. The limit exists because a
+    /// hostile client can create a version with every write, and a repair must list all versions of
+    /// a chunk in one message.
     #[must_use]
     pub fn has_too_many_versions(&self, at: &LayerHeader) -> bool {
         /// Four times the snapshots that a volume can have.
@@ -445,7 +454,7 @@ impl CopysetStore {
         match known {
             RowLookup::Absent => None,
             RowLookup::Row(row) => Some(row),
-            // The next user of the row reports an error.
+            // Ignore a read error here. The next operation that needs the row reports it.
             RowLookup::Unknown => self.read_row(key).ok().flatten().map(Into::into),
         }
     }

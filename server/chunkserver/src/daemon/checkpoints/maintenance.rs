@@ -43,7 +43,8 @@ impl Maintenance {
         let mut quiet = 0u32;
         let mut began = clock::now();
         for tick in 0u64.. {
-            // Long checkpoints follow each other without a gap, which keeps the disk's load even.
+            // Count the tick from its start, so that long checkpoints run back to back and the
+            // disk's load stays even.
             tokio::time::sleep_until(began + TICK).await;
             began = clock::now();
             if tick.is_multiple_of(BUFFER_TICKS) {
@@ -54,7 +55,8 @@ impl Maintenance {
             let is_quiet =
                 std::mem::replace(&mut written, records) == records && space != SpaceState::Full;
             quiet = if is_quiet { quiet.wrapping_add(1) } else { 0 };
-            // Not on a full disk: other files could take the space, and the log may need it again.
+            // Give spare log segments back only when space is low, not when the disk is full. Other
+            // files could then take the space, and the log may need it again.
             let is_low = self.control.store.space_state() == SpaceState::Low;
             self.wal.set_returns_spares(is_low && quiet >= QUIET_TICKS);
             if quiet > QUIET_TICKS && !quiet.is_multiple_of(QUIET_TICKS) {
@@ -73,7 +75,8 @@ impl Maintenance {
                 if schedule.begin(&due, clock::now(), self.logged_bytes(), applied) {
                     self.watched_checkpoint(&hosted, &mut budget).await;
                 }
-                // Something more pressing may have come up. The next tick begins at once.
+                // Reschedule after a tick's time, because a more urgent checkpoint may have become
+                // due. The next tick begins at once.
                 if due.can_wait() && began.elapsed() >= TICK {
                     quiet = 0;
                     break;
@@ -93,14 +96,15 @@ impl Maintenance {
         }
     }
 
-    /// The state of the disk for the log, which cannot grow into free data blocks.
+    /// The free-space state as it affects the log, which cannot use the pool's free data blocks.
     fn log_space(&self) -> SpaceState {
         let free = self.control.dir.usage().map_or(u64::MAX, |usage| usage.free_bytes);
         let reserve = self.control.store.tuning.space_reserve_bytes;
         self.control.refresh_space().max(SpaceState::Available.next(free, reserve))
     }
 
-    /// A log that cannot grow counts as out of space a segment early, because a start needs one.
+    /// The log's pressure. A log that cannot grow is reported as out of space one segment early,
+    /// because a restart needs a free segment.
     fn log_pressure(&self) -> WalPressure {
         let mut log = self.wal.pressure();
         let free = self.control.dir.usage().map_or(u64::MAX, |usage| usage.free_bytes);
@@ -109,8 +113,8 @@ impl Maintenance {
         log
     }
 
-    /// Makes a checkpoint. That may take seconds, so meanwhile this keeps watching the free space,
-    /// the log and the replicas. It does not wait for a replica that waits for a full disk.
+    /// Runs a checkpoint. That may take seconds, so meanwhile this keeps trimming the log and
+    /// stopping failed replicas. It returns early if the replica stalls on a full disk.
     async fn watched_checkpoint(&self, hosted: &HostedReplica, budget: &mut LogBudget) {
         let _step = self.control.copysets.step("checkpoints", hosted.copyset);
         let watch = async {
@@ -148,7 +152,8 @@ impl Maintenance {
     }
 }
 
-/// What the log leaves free in the file system. A simulated metadata store needs no room there.
+/// The space that the log must leave free for the metadata store. `None` in a simulation, whose
+/// metadata store uses no disk space.
 pub(crate) fn log_free_bytes_min() -> Option<u64> {
     (!sim::running()).then_some(METADATA_ROOM_BYTES)
 }

@@ -89,14 +89,14 @@ pub(super) struct CheckpointCandidate {
     pub(super) holds: bool,
 }
 
-/// Why a checkpoint is due, the most pressing reason first.
+/// Why a checkpoint is due, the most urgent reason first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum CheckpointReason {
-    /// Memory or log space waits for it, or it is late.
+    /// Memory or log space must be freed, or the lag has reached `LAG_LATE`.
     Needed,
     /// A replay would be long.
     Lag,
-    /// It would disturb no writer now.
+    /// Little is being written, so a checkpoint now disturbs no guest.
     Calm,
 }
 
@@ -104,13 +104,14 @@ enum CheckpointReason {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct DueCheckpoint {
     reason: CheckpointReason,
-    /// The log's bytes when the copyset's lag began.
+    /// The log's total written bytes when the copyset's lag began.
     since_bytes: u64,
     pub(super) copyset: CopysetId,
 }
 
 impl DueCheckpoint {
-    /// Whether it could be left to a later tick. Then so could all that follow it.
+    /// Whether this checkpoint can be left to a later tick. If so, the same holds for all that sort
+    /// after it.
     pub(super) fn can_wait(&self) -> bool {
         self.reason != CheckpointReason::Needed
     }
@@ -123,7 +124,8 @@ struct LastCheckpoint {
     at: Instant,
 }
 
-/// Everywhere here, `log_bytes` is the total written to the log since the process started.
+/// The state of the checkpoint scheduler. Throughout, `log_bytes` is the total written to the log
+/// since the process started.
 #[derive(Default)]
 pub(super) struct Schedule {
     last: HashMap<CopysetId, LastCheckpoint>,
@@ -172,8 +174,8 @@ impl Schedule {
         due
     }
 
-    /// Records that a checkpoint at index `applied` begins. Returns `false` instead if it was meant
-    /// for a calm moment, and that is over.
+    /// Records that a checkpoint at index `applied` begins. Returns `false` instead if it was
+    /// scheduled for a calm moment and writes have resumed since.
     pub(super) fn begin(
         &mut self,
         due: &DueCheckpoint,

@@ -1,8 +1,9 @@
-//! Checks a client's requests against the tickets that it has shown (`ogee_proto::access::Ticket`).
+//! Authorises a client's requests against the tickets that it has presented
+//! (`ogee_proto::access::Ticket`).
 //!
-//! Invariants: no request is proposed without a ticket, whatever the client's role. Under TLS none
-//! is read without one either. A withdrawal also ends tickets that were shown before it, and it
-//! outlasts a restart.
+//! Invariants: no request is proposed to Raft without a ticket, whatever the client's role. With
+//! TLS, reads need a ticket too. A withdrawal also invalidates tickets that were presented before
+//! it, and it survives a restart.
 
 use ogee_common::checksum::crc32c;
 use ogee_common::id::{ChunkIndex, LayerId};
@@ -21,12 +22,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 /// A line `NAME[/TENANT] REVISION` for each withdrawal, after the CRC32C of these lines.
 const FILE: &str = "withdrawals";
 const FILE_BYTES_MAX: u64 = 64 << 20;
-/// A connection with more forgets them all. Its client shows those again that it still needs.
+/// The most tickets that one connection keeps. At the limit all are dropped, and the client
+/// presents those that it still needs again.
 const TICKETS_MAX: usize = 4096;
-/// A client needs one for its seq and one for its size.
+/// The most extensions of one ticket. A client needs one for a new seq and one for a new size.
 const EXTENSIONS_MAX: usize = 2;
 
-/// What the MDS has withdrawn.
+/// The access rights that the MDS has withdrawn.
 #[derive(Debug)]
 pub(crate) struct Withdrawals {
     dir: DataDir,
@@ -78,7 +80,8 @@ fn decode(file: &[u8]) -> Option<Revisions> {
 }
 
 impl Withdrawals {
-    /// A damaged file counts as empty. The first heartbeat fetches the whole list anyway.
+    /// Loads the saved withdrawals. A damaged file counts as empty, because the first heartbeat
+    /// fetches the whole list anyway.
     pub(crate) fn load(dir: DataDir, network: Network) -> Arc<Self> {
         let file = dir.read_small(FILE, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
         let revisions = Mutex::new(decode(&file).unwrap_or_default());
@@ -89,7 +92,8 @@ impl Withdrawals {
         self.through.load(Relaxed)
     }
 
-    /// Obeys at once. After an error the MDS sends the same news again.
+    /// Enforces new withdrawals at once, and then saves them. After an error, the MDS sends them
+    /// again.
     pub(crate) async fn learn(&self, news: &mds::Withdrawals) -> io::Result<()> {
         let text: String = {
             let mut revisions = self.revisions.lock();
@@ -169,7 +173,8 @@ impl Rights {
             tickets.clear();
         }
         let of_layer = tickets.entry(ticket.layer).or_default();
-        // A writer shows its ticket again after each snapshot.
+        // A writer presents its ticket again after each snapshot, so replace the one with the same
+        // attach epoch.
         let is_replaced = |known: &Ticket| {
             *known == ticket || (ticket.epoch.0 != 0 && known.epoch == ticket.epoch)
         };
@@ -192,7 +197,8 @@ impl Rights {
         !self.has_tls() || self.any(at.layer, |ticket| ticket.allows_read(at, chain))
     }
 
-    /// The right to fill a chunk of this layer, which lies below the layer of some ticket.
+    /// The right of this connection to copy up pages into a chunk of `layer`. It can come from the
+    /// ticket of any layer, because a clone copies up into its ancestor.
     pub(crate) fn copy_up(&self, layer: LayerId, chunk: ChunkIndex) -> CopyUpRight {
         let fits = |ticket: &Ticket| {
             ticket.copy_up == CopyUpRight::Needless(layer)

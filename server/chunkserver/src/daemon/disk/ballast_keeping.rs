@@ -1,4 +1,5 @@
-//! Releases the [`Ballast`] when the file system runs out, and takes it again when there is room.
+//! Releases the [`Ballast`] when the file system runs out of space, and recreates it when there is
+//! room again.
 
 use crate::store::ChunkStore;
 use ogee_common::limits::WAL_SEGMENT_BYTES;
@@ -19,7 +20,8 @@ pub(crate) async fn run(mut ballast: Ballast, store: Arc<ChunkStore>, wal: Wal, 
     let mut seen_errors = 0;
     let mut stuck_ticks = 0u64;
     loop {
-        // A log also looks stuck for the moment in which it reuses a segment.
+        // Require two ticks in a row, because the log also looks stuck briefly while it reuses a
+        // segment.
         stuck_ticks = if is_stuck(&wal) { stuck_ticks + 1 } else { 0 };
         let errors = store.meta.counters().map_or(0, |c| c.no_space_errors.load(Ordering::Relaxed));
         let is_refused = std::mem::replace(&mut seen_errors, errors) < errors || stuck_ticks > 1;
@@ -32,7 +34,7 @@ pub(crate) async fn run(mut ballast: Ballast, store: Arc<ChunkStore>, wal: Wal, 
             tracing::info!(error = error as &dyn std::error::Error, "adjust the ballast");
         }
         match &pause {
-            // A full disk is a problem of its own.
+            // A full disk is reported separately, so it does not count as a failure of this job.
             Err(error) if error.kind() != DiskErrorKind::NoSpace => step.fail(error),
             _ => step.succeed(),
         }
@@ -40,13 +42,15 @@ pub(crate) async fn run(mut ballast: Ballast, store: Arc<ChunkStore>, wal: Wal, 
     }
 }
 
-/// Whether trimming cannot help the log: it has no old segment, or cannot rename a freed one.
+/// Whether the log is out of space and trimming cannot help, because it has no old segment or
+/// cannot rename a freed one.
 fn is_stuck(wal: &Wal) -> bool {
     let log = wal.pressure();
     log.no_space && (log.segments < 2 || log.room_bytes >= WAL_SEGMENT_BYTES)
 }
 
-/// Returns the time until the next call.
+/// Releases or recreates the ballast, and returns the time until the next call. `is_refused` says
+/// that a write has failed for lack of space.
 fn adjust(ballast: &mut Ballast, is_refused: bool) -> Result<Duration, DiskError> {
     if ballast.is_needed()? {
         ballast.release().map(|()| TICK)

@@ -11,11 +11,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 const TICK: Duration = Duration::from_millis(500);
-/// Empty slabs are kept for this many ticks: writing a block again is cheaper than writing a new one.
+/// Empty slabs are kept for this many ticks before they are given back, because rewriting a block
+/// is cheaper than writing a newly allocated one.
 const SURPLUS_TICKS: usize = 20;
-/// Slabs given back in a tick. A file system that sends discards stalls all flushes meanwhile.
+/// The most slabs given back per tick. It is small because a file system that sends discards stalls
+/// all flushes meanwhile.
 const SHRINK_SLABS: u64 = 32;
-/// The same when terabytes wait.
+/// The limit per tick when a very large surplus has built up.
 const SHRINK_SLABS_MAX: u64 = 256;
 /// How often a resting cleaner looks for work.
 const CLEANER_TICK: Duration = Duration::from_secs(1);
@@ -23,11 +25,12 @@ const CLEANER_TICK: Duration = Duration::from_secs(1);
 const CLEANER_TICK_SIMULATED: Duration = Duration::from_millis(300);
 /// The most that the cleaner moves.
 const CLEANER_BYTES_PER_SECOND: u64 = 128 << 20;
-/// Beside guests it pauses for this multiple of a step's time, so it gets a sixteenth of any disk.
+/// While guests are active, the cleaner pauses for this multiple of each step's duration, so it
+/// uses a sixteenth of the disk's time.
 const CLEANER_REST: u32 = 15;
 /// The longest such pause.
 const CLEANER_REST_MAX: Duration = Duration::from_secs(10);
-/// The shortest step, for the pause after it.
+/// A step counts as at least this long when the pause after it is calculated.
 const CLEANER_STEP_MIN: Duration = Duration::from_millis(1);
 
 /// Runs until dropped. The store notes its own errors, and stops the replica or the process.
@@ -35,7 +38,8 @@ pub(crate) async fn run(store: Arc<ChunkStore>, jobs: Jobs) {
     tokio::join!(free_blocks(&store, &jobs), resize(&store, &jobs), clean(&store, &jobs));
 }
 
-/// Weak references, so that a long round does not keep a replica from closing.
+/// The open copysets, as weak references so that a long loop over them does not keep a replica from
+/// closing.
 fn copysets(store: &ChunkStore) -> Vec<Weak<CopysetStore>> {
     store.open_copysets().iter().map(Arc::downgrade).collect()
 }

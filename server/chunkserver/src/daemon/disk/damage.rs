@@ -1,4 +1,5 @@
-//! A metadata store with damage that its parity cannot repair (`docs/internals/index-damage.md`).
+//! Recovers from corruption in the metadata store that its parity cannot repair
+//! (`docs/internals/index-damage.md`).
 //!
 //! Such a store takes no more writes once a compaction has met the damage. The process then leaves
 //! the text file `damaged` and exits. The next start *rescues* the store: it copies all that is
@@ -19,17 +20,19 @@ use tokio::sync::watch;
 
 /// File name in the data directory.
 const FILE: &str = "damaged";
-/// Tables that fill again by themselves: slabs, address book, progress of scrubs, catalog.
+/// Tables that a rescue may lose, because they are rebuilt automatically: slabs, address book,
+/// scrub progress and catalog.
 const EXPENDABLE_TABLES: [u8; 4] = [TABLE_SLAB.number, 33, 35, 42];
 
-/// Who wants a rescue. Only an operator may give up a whole replica.
+/// Who has requested a rescue. Only an operator may give up a whole replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rescuer {
     Daemon,
     Operator,
 }
 
-/// By number, so that no table can be forgotten.
+/// Every possible table from `first` on. It enumerates numbers, so that a newly added table cannot
+/// be forgotten.
 fn tables_from(first: Table) -> impl Iterator<Item = Table> {
     (first.number..=u8::MAX).map(|number| Table::new(number, "any"))
 }

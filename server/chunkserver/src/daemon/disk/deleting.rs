@@ -7,9 +7,10 @@ use ogee_jobs::Jobs;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause between two rounds through the copysets.
+/// Pause between two passes through the copysets.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Steps of one copyset in a round. RocksDB compacts one long range more cheaply than many.
+/// The most deletion steps for one copyset in a pass. They run consecutively because RocksDB
+/// compacts one long deleted range more cheaply than many short ones.
 const STEPS_IN_TURN: usize = 128;
 
 /// Runs until dropped. The store notes its own errors, and stops the replica or the process.
@@ -17,7 +18,7 @@ pub(crate) async fn run(store: Arc<ChunkStore>, jobs: Jobs) {
     let throttle = Throttle::new(0);
     loop {
         tokio::time::sleep(PAUSE).await;
-        // A long round must not keep a replica from closing.
+        // Use weak references, so that a long pass does not keep a replica from closing.
         let copysets: Vec<_> = store.open_copysets().iter().map(Arc::downgrade).collect();
         for copyset in copysets {
             for _ in 0..STEPS_IN_TURN {

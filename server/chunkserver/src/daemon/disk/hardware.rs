@@ -13,7 +13,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Has `NAME-DISKSEQ.json` for each drive. The kernel reuses names, but not sequence numbers.
+/// The folder with a file `NAME-DISKSEQ.json` for each drive. The name includes the disk sequence
+/// number because the kernel reuses device names.
 const SMART_FOLDER: &str = "/run/ogee-smart";
 /// The ATA attributes for reallocated and for pending sectors.
 const BAD_SECTOR_ATTRIBUTES: [u64; 2] = [5, 197];
@@ -29,7 +30,8 @@ fn trimmed(bytes: &[u8]) -> Option<String> {
     Some(text.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
-/// Where the canonical `data_dir` lies. `root` holds `proc` and `sys`.
+/// Finds the mount and the drives of `data_dir`, which must be a canonical path. `root` is the
+/// folder that contains `proc` and `sys`.
 pub(super) fn locate(root: &Path, data_dir: &Path) -> DiskLocation {
     let groups = read_text(&root.join("proc/self/cgroup")).unwrap_or_default();
     let mut units = groups.split(['/', '\n']).filter_map(|part| part.strip_suffix(".service"));
@@ -45,7 +47,8 @@ pub(super) fn locate(root: &Path, data_dir: &Path) -> DiskLocation {
     }
     above.retain(|mount| data_dir.starts_with(&mount.mount_point));
     above.sort_by_key(|mount| mount.mount_point.as_os_str().len());
-    // systemd binds folders onto themselves, which the operator does not see.
+    // Use the outermost mount of the innermost device, because systemd adds bind mounts that the
+    // operator does not see.
     let Some([mount, ..]) = above.chunk_by(|a, b| a.majmin == b.majmin).next_back() else {
         return location;
     };
@@ -53,7 +56,7 @@ pub(super) fn locate(root: &Path, data_dir: &Path) -> DiskLocation {
     location.device = mount.mount_source.clone().unwrap_or_default();
     location.file_system.clone_from(&mount.fs_type);
     let by_number = Some(root.join("sys/dev/block").join(&mount.majmin)).filter(|at| at.exists());
-    // btrfs has a device number of its own.
+    // btrfs reports an anonymous device number, so fall back to the device's name.
     let device = by_number.or_else(|| device_named(root, &location.device));
     location.drives = device.iter().flat_map(|at| drives_of(at)).collect();
     location
@@ -104,7 +107,7 @@ pub(super) fn ask_smartctl(drive: &mut Drive) {
     let output = fs::read(format!("{SMART_FOLDER}/{name}-{number}.json")).or_else(|_| {
         let mut smartctl = Command::new("smartctl");
         smartctl.args(["--json", "--info", "--health", "--attributes", &drive.device]);
-        // The exit code is not zero for a failing drive.
+        // Ignore the exit code, because it is nonzero for a failing drive.
         smartctl.stdin(Stdio::null()).output().map(|done| done.stdout)
     });
     if let Some(json) = output.ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()) {
@@ -118,9 +121,11 @@ fn life_left(row: &Value) -> Option<u64> {
     let value = row["value"].as_u64()?;
     let counts_down = match row["name"].as_str()? {
         "SSD_Life_Left" | "Percent_Lifetime_Remain" => true,
-        // It ends at 1. SandForce has something else here, which is always 0.
+        // This attribute counts down to 1. SandForce controllers use it for something else, which
+        // is always 0.
         "Wear_Leveling_Count" => value > 0,
-        // Only Intel's kind. WD's (230) counts up, and others count their writes here.
+        // Accept only Intel's variant. WD's (id 230) counts up, and other vendors count writes
+        // here.
         "Media_Wearout_Indicator" => row["id"] == 233 && row["raw"]["value"] == 0 && value > 0,
         _ => false,
     };

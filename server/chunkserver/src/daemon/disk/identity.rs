@@ -88,7 +88,8 @@ enum RegistrationReply {
 struct IdentityGrant {
     id: ChunkserverId,
     cluster: [u8; 16],
-    /// Nonzero if the disk is an older copy: the high-water mark that the MDS remembers.
+    /// Nonzero if the disk was restored from an older copy. The value is the high-water mark that
+    /// the MDS remembers.
     older_than: u64,
     /// Copysets whose replicas may be used although the disk is older.
     accepted: Vec<u32>,
@@ -239,7 +240,8 @@ impl Registration {
         self.ask_until_known(&request).await?;
         let dir = &self.config.data_dir;
         if self.config.require_data_dir && !self.options.new_disk && !dir.exists() {
-            // The cluster expects no disk here, so a restart would not help.
+            // Report a configuration error, because the cluster expects no disk here and restarting
+            // would not help.
             let why = RegistrationRefusal::Gone { dir: dir.display().to_string() };
             return Err(DaemonErrorKind::Config.error("use data directory", dir, why));
         }
@@ -378,7 +380,8 @@ impl Identity {
         self.end(self.give_up());
     }
 
-    /// Quarantines all replicas, so that none opens if the disk starts while the MDS is away.
+    /// Quarantines all replicas, so that none opens if the disk is started again while the MDS is
+    /// unreachable.
     fn give_up(&self) -> DaemonError {
         match self.high_water_mark.quarantine(self.high_water_mark.now(), &[]) {
             Ok(_) => self.registration.declared_lost(),

@@ -1,12 +1,12 @@
 //! [`DiskMonitor`]: tells the MDS where this disk is, and why it does not serve (ADR 0042).
 //!
 //! A hung file system blocks the event loop and its heartbeats, and a failed one ends the process.
-//! So the monitor lives from before the disk is opened until after it is closed, on three threads:
-//! one reports, one probes the disk, and one asks about its drives.
+//! So the monitor runs from before the disk is opened until after it is closed, on three threads of
+//! its own: one sends reports, one probes the disk, and one queries the drives' hardware.
 //!
-//! Invariants: the thread that reports never touches the disk. Nobody waits for the other two.
-//! Waits are counted in ticks, so a process that was stopped does not blame its disk. A simulation
-//! starts no thread.
+//! Invariants: the reporting thread never touches the disk, and nothing waits for the other two
+//! threads. Waits are counted in ticks, not wall time, so that a process that was suspended does
+//! not blame its disk. A simulation starts no threads.
 
 use super::hardware;
 use super::probe::{self, is_drive_error};
@@ -27,19 +27,20 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 const TICK: Duration = Duration::from_millis(500);
-/// One probe in so many writes. The others only ask the file system for its state.
+/// Every this many ticks, the probe writes to the disk. The other probes only call `statvfs`.
 const WRITE_PROBE_TICKS: u32 = 10;
 /// An unchanged report is repeated, because recovered metadata may lack it.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 const HARDWARE_INTERVAL: Duration = Duration::from_secs(60);
-/// How long a failed process tries to tell the MDS. That covers an election of the MDS.
+/// How long a failed process keeps trying to tell the MDS. It is long enough for an MDS election.
 const FAILURE_REPORT_TIMEOUT: Duration = Duration::from_secs(4);
 const STOP_REPORT_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// For how many ticks each thing has not ended.
+/// For how many ticks each kind of operation has been waiting.
 #[derive(Debug, Clone, Copy, Default)]
 struct Waits {
-    /// Counts only while the log completes nothing either: a busy disk is not a hung one.
+    /// Counts only while the log completes no flush either, so that a busy disk is not taken for a
+    /// hung one.
     probe: u32,
     log: u32,
     read: u32,
@@ -48,14 +49,14 @@ struct Waits {
 }
 
 impl Waits {
-    /// How the disk hangs, if it does.
+    /// A description of how the disk hangs, or `None` if no wait has reached its limit in seconds.
     fn hang(self) -> Option<&'static str> {
         [
-            // Sooner than the MDS misses the heartbeats.
+            // The limit is short, so that the MDS learns the cause before it misses the heartbeats.
             (self.probe.min(self.event_loop), 4, "its file system does not answer"),
             (self.probe.max(self.log), 10, "it completes no write"),
             (self.read, 15, "some reads do not end"),
-            // One flush may have gigabytes to write.
+            // The limit is long, because one flush may have gigabytes to write.
             (self.write, 60, "some writes do not end"),
             (self.event_loop, 15, "its process is stuck, most likely in a call to the disk"),
         ]
@@ -68,7 +69,8 @@ impl Waits {
 struct MonitorState {
     report: DiskReport,
     waits: Waits,
-    /// Set once the folder is known to be this chunkserver's. Nothing is written to it before.
+    /// Set once the folder is known to belong to this chunkserver. No probe writes to it before
+    /// that.
     counters: Option<Arc<DataCounters>>,
     stopped_replicas: usize,
     probe_round: u64,
@@ -78,7 +80,7 @@ struct MonitorState {
     has_ended: bool,
 }
 
-/// Its threads end soon after it is dropped.
+/// Watches the data directory's disk. Its threads end soon after it is dropped.
 #[derive(Default)]
 pub(crate) struct DiskMonitor {
     path: PathBuf,
@@ -143,7 +145,8 @@ impl DiskMonitor {
         self.state.lock().report.has_served = true;
         self.changed.notify_one();
         loop {
-            // These take locks that a hung thread may hold, so they come before ours.
+            // Read these before taking our own lock, because they take locks that a hung thread may
+            // hold.
             let has_flushed = std::mem::replace(&mut flushes, wal.stats().flushes) != flushes;
             let log_waits = wal.disk_wait() > TICK;
             let bad_pages = store.bad_sectors();
@@ -162,9 +165,10 @@ impl DiskMonitor {
                 }
                 state.waits.hang().is_some()
             };
-            // Raft leaders hand over when the log waits for the disk, but an idle log waits for
-            // nothing. The MDS cannot move them either, because a chunkserver stores the version
-            // of a heartbeat reply before it follows the orders in it.
+            // Give the log a write to wait for. Raft leaders hand over when the log waits for the
+            // disk, but an idle log never waits. The MDS cannot move the leaders either, because a
+            // chunkserver must store the version of a heartbeat reply before it follows the orders
+            // in it.
             if is_hung && let Some(&group) = wal.groups().first() {
                 wal.probe(group);
             }
@@ -172,7 +176,8 @@ impl DiskMonitor {
         }
     }
 
-    /// Writes a probe at once if the number is new. The MDS changes it for `ok-to-stop`.
+    /// Triggers an immediate write probe if `round` has changed. The MDS changes it for
+    /// `ok-to-stop`.
     pub(crate) fn follow_probe_round(&self, round: u64) {
         self.state.lock().probe_round = round;
     }
@@ -200,13 +205,13 @@ impl DiskMonitor {
         self.changed.notify_one();
     }
 
-    /// Like [`DiskMonitor::end`], and waits a little for the MDS to hear of it.
+    /// Like [`DiskMonitor::end`], and then waits briefly for the MDS to receive the report.
     pub(crate) async fn finish(&self, error: Option<&DaemonError>) {
         self.end(error);
         if self.state.lock().report.fault.is_some() {
             let is_news = error.is_some_and(|error| error.kind != DaemonErrorKind::DeclaredLost);
             let limit = if is_news { FAILURE_REPORT_TIMEOUT } else { STOP_REPORT_TIMEOUT };
-            // Otherwise the next start reports it.
+            // If this times out, the next start reports the fault.
             let _ = tokio::time::timeout(limit, self.delivered.notified()).await;
         }
     }
@@ -257,7 +262,8 @@ async fn send_reports(monitor: &Weak<DiskMonitor>, mds: &MdsChannel) -> Option<(
             continue;
         }
         let reply = mds.call(&report, |mut mds, r| async move { mds.report_disk(r).await }).await;
-        // A report without an answer may have arrived, so the one before it is due again too.
+        // If a report got no reply, it may still have arrived. So forget what was sent, and send
+        // the next report even if it equals an earlier one.
         let is_taken = reply.is_ok_and(|reply| !reply.repeat);
         sent = if is_taken { report } else { DiskReport::default() };
         sent_at = clock::now();
@@ -285,7 +291,7 @@ fn run_probes(monitor: &Weak<DiskMonitor>) -> Option<()> {
         };
         let _running = monitor.probes.begin();
         if !writes {
-            // Only whether it returns matters.
+            // Only whether the call returns matters, not its result.
             let _ = rustix::fs::statvfs(&monitor.path);
             continue;
         }
@@ -304,7 +310,8 @@ fn describe_hardware(monitor: &Weak<DiskMonitor>) -> Option<()> {
         let monitor = if_running(monitor)?;
         let Some(known) = monitor.state.lock().report.location.clone() else { continue };
         let mut location = monitor.locate();
-        // After an unmount, the path leads to another disk. And sysfs forgets a dead drive.
+        // Keep the known location if the new one differs: after an unmount the path leads to
+        // another disk, and sysfs drops a dead drive.
         if location.device == known.device && location.drives.len() >= known.drives.len() {
             location.drives.iter_mut().for_each(hardware::ask_smartctl);
             monitor.state.lock().report.location = Some(location);

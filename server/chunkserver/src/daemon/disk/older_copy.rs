@@ -97,7 +97,8 @@ impl HighWaterMark {
         Ok(quarantined)
     }
 
-    /// An accepted replica has gone back in time, so it needs a salvage before it serves clients.
+    /// Takes a replica out of quarantine. It has lost recent entries, so it is marked as needing a
+    /// salvage before it serves clients.
     fn accept_replica(&self, batch: &mut Batch, key: &[u8]) -> Result<(), StoreError> {
         batch.delete(TABLE_QUARANTINED, key);
         let is_here = self.meta.get(TABLE_REPLICA, key)?.is_some();

@@ -1,4 +1,5 @@
-//! Tries the file system of a data folder, and names what is wrong with it. All of this may block.
+//! Probes the file system of a data folder, and diagnoses its faults. Every function here may
+//! block.
 //!
 //! Invariant: nothing here creates a file, so the mount point of a missing disk stays empty.
 
@@ -16,14 +17,17 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// What a broken device or file system answers. ext4 and XFS use the last two for corruption.
+/// The error numbers of a broken device or file system. ext4 and XFS use the last two for
+/// corruption.
 const DRIVE_ERRORS: [i32; 7] = {
     use libc::{EBADMSG, EIO, ENODEV, ENOTCONN, ENXIO, EROFS, EUCLEAN};
     [EIO, EROFS, ENXIO, ENODEV, ENOTCONN, EUCLEAN, EBADMSG]
 };
-/// Other files count if they take one part in so many. Less may be the file system's own.
+/// Foreign files are reported only above `1 / OTHERS_SHARE` of the file system. Less than that may
+/// be the file system's own overhead.
 const OTHERS_SHARE: u64 = 20;
-/// More than the ballast gives back.
+/// With fewer free inodes, the file system counts as out of inodes. This is more than releasing the
+/// ballast frees.
 const FREE_INODES_MIN: u64 = 100;
 
 pub(super) fn is_drive_error(error: &io::Error) -> bool {
@@ -37,7 +41,7 @@ pub(super) fn write(data_dir: &Path) -> io::Result<()> {
     file.sync_data()
 }
 
-/// What others take of the file system.
+/// Measures how much of the file system foreign files use, and whether it lacks inodes or ballast.
 pub(super) fn measure(data_dir: &Path) -> io::Result<FileSystemUse> {
     let stat = statvfs(data_dir)?;
     let parts = ["wal", "meta", BLOCKS_FOLDER].into_iter().chain(Ballast::FOLDERS);
@@ -61,7 +65,8 @@ fn file_system_id(data_dir: &Path) -> Option<u64> {
     Some(random ^ data_dir.metadata().ok()?.dev())
 }
 
-/// What the MDS should know of an error that ends the process. `None` if another process runs here.
+/// Classifies an error that ends the process, for the MDS. Returns `None` if the folder is locked,
+/// because then another process serves this disk and reports for it.
 pub(super) fn diagnose(data_dir: &Path, error: &DaemonError) -> Option<DiskFault> {
     let causes = || std::iter::successors(error.source(), |&cause| cause.source());
     if causes().any(|e| e.downcast_ref().map(DiskError::kind) == Some(DiskErrorKind::Locked)) {
@@ -69,7 +74,8 @@ pub(super) fn diagnose(data_dir: &Path, error: &DaemonError) -> Option<DiskFault
     }
     let mut text = with_causes(error);
     let is_gone = causes().any(|e| e.downcast_ref() == Some(&DaemonErrorReason::DirectoryGone));
-    // To the checks of a running process, a file that cannot be looked up is a missing one.
+    // A running process reports a file that cannot be looked up as missing. Check whether the real
+    // cause is a drive error.
     if let Some(error) = File::open(data_dir.join(LOCK_NAME)).err().filter(is_drive_error) {
         text = format!("open {}: {error}", data_dir.display());
     }

@@ -9,7 +9,7 @@ pub(crate) const TABLE_REPLICA: Table = Table::new(32, "replica");
 pub(crate) const TABLE_DROPPING: Table = Table::new(34, "dropping");
 /// Copysets that are being salvaged: key as in [`TABLE_REPLICA`], value empty or [`ALONE`].
 pub(crate) const TABLE_SALVAGING: Table = Table::new(43, "salvaging");
-/// The replica has yet to make itself the only member of its group.
+/// A value in `TABLE_SALVAGING`: the replica has yet to make itself the only member of its group.
 pub(crate) const ALONE: &[u8] = &[1];
 /// Replicas that are not to be opened, rows as in [`TABLE_REPLICA`].
 pub(crate) const TABLE_QUARANTINED: Table = Table::new(40, "quarantined");

@@ -12,9 +12,9 @@
 //!
 //! Invariants: the uuid is written before asking the MDS for an id, so a retry after a crash gets
 //! the same id. A directory with files but no superblock is refused. Such a disk can only return
-//! empty, as a new chunkserver (INV: a replica id is never reused).
-//! The id is written once the log and the metadata store exist. So a folder with an id that lacks
-//! one of them has lost it.
+//! empty, as a new chunkserver (INV: a replica id is never reused). The id is written once the log
+//! and the metadata store exist. So if a folder has an id but lacks the log or the metadata store,
+//! that part was lost.
 
 use crate::daemon::error::{Cause, DaemonErrorKind, DaemonErrorReason, Result};
 use crate::store::BLOCKS_FOLDER;

@@ -12,7 +12,8 @@ use std::path::Path;
 const PLACEMENT_FILE: &str = "placement";
 const PLACEMENT_BYTES_MAX: u64 = 1024;
 
-/// Where a disk has last served. A reinstalled host has lost the configuration that said so.
+/// Where a disk has last served. It is kept on the disk, because reinstalling the host loses the
+/// configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskPlacement {
     /// The name of its host.

@@ -1,6 +1,7 @@
 //! Keeps the report of bad pages ready for the heartbeat, which must not wait for the disk.
 //!
-//! Invariant: the first heartbeat already carries it, so a restart does not make status OK.
+//! Invariant: the first heartbeat already carries the report, so that a restart does not briefly
+//! make the status OK.
 
 use crate::daemon::replicas::copysets::Copysets;
 use crate::store::bad_pages;
@@ -13,7 +14,8 @@ use tokio::sync::Notify;
 
 /// Pause between two reports.
 const PAUSE: Duration = Duration::from_millis(500);
-/// A report that took long makes the pause this many times as long, up to the limit.
+/// The pause is this many times as long as building the report took, within `PAUSE` and
+/// `PAUSE_MAX`.
 const SHARE: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 

@@ -62,7 +62,8 @@ impl Catalog {
         }
         while !bytes.is_empty() {
             let (piece, rest) = bytes.split_at(first_cut(bytes));
-            // Another build may hash differently. Then it writes all pieces once more.
+            // Another build may hash differently, which only means that it writes all pieces once
+            // more.
             let mut hasher = DefaultHasher::new();
             hasher.write(piece);
             let key = hasher.finish().to_be_bytes();

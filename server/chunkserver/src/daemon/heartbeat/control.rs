@@ -94,7 +94,8 @@ impl Control {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut silent = false;
         loop {
-            // The MDS notices by itself when heartbeats fail.
+            // Do not record a failure for this job, because the MDS notices missing heartbeats by
+            // itself.
             let step = self.copysets.jobs.begin("heartbeat");
             let heartbeat = self.heartbeat().await;
             drop(step);
@@ -171,7 +172,8 @@ impl Control {
         for order in &reply.hand_over {
             let copyset = CopysetId(order.copyset);
             let heir = ReplicaId(order.replica);
-            // The MDS takes seconds to notice that the heir hangs.
+            // Check that the new leader answers, because the MDS takes seconds to notice that a
+            // replica hangs.
             let may_hand_over = |h: &HostedReplica| h.group.is_leader() && h.group.hears(heir);
             if let Some(hosted) = self.copysets.get(copyset).filter(may_hand_over) {
                 tracing::info!(%copyset, to = %heir, "transferring leadership");
@@ -246,7 +248,8 @@ impl Control {
     fn request(&self) -> mds::HeartbeatRequest {
         let usage = self.store.disk_usage();
         let (total, free) = usage.as_ref().map_or((0, 0), |u| (u.total_bytes, u.free_bytes));
-        // Nothing counts as free until the ballast is back.
+        // A full disk must also regain the space of its released ballast before anything counts as
+        // free.
         let owed = if free == 0 { self.dir.withheld_bytes() } else { 0 };
         let capacity = self.capacity_bytes.unwrap_or(total);
         let mut file_system = self.monitor.file_system();
@@ -282,7 +285,8 @@ impl Control {
             protocol: u32::from(PROTOCOL_MAX),
             full: self.refresh_space() == SpaceState::Full,
             lacking_bytes: match self.copysets.is_dropping() {
-                // Room is on its way, so the MDS must not purge the trash.
+                // A replica is being deleted and will free space, so the MDS must not purge the
+                // trash.
                 true => 0,
                 false => self.store.lacking_bytes(free).saturating_add(owed),
             },
@@ -333,7 +337,8 @@ impl Control {
         }
     }
 
-    /// Whether the caller is to run the task, and then call [`Control::end_task`].
+    /// Claims a task for this copyset. If it returns true, the caller must run the task and then
+    /// call [`Control::end_task`].
     pub(crate) fn begin_task(&self, hosted: &HostedReplica, task: u64) -> bool {
         hosted.group.is_leader() && self.tasks.lock().known.insert((task, hosted.copyset.0))
     }
@@ -359,7 +364,8 @@ impl Control {
                 }
             }
         };
-        // Once the MDS hears of a fence or a deletion, followers must refuse its readers too.
+        // Wait for the followers before reporting success. Once the MDS hears of a fence or a
+        // deletion, followers that serve reads must enforce it too.
         if outcome == CopyOutcome::Done {
             hosted.group.fence_followers().await;
         }
@@ -370,7 +376,8 @@ impl Control {
         let copyset = hosted.copyset.0;
         let step =
             self.copysets.jobs.begin_on("layer-tasks", format!("task {task} in copyset {copyset}"));
-        // A copyset without a leader is a problem of its own.
+        // Blame the task only if the copyset works. A missing leader or quorum is reported
+        // separately.
         if outcome == CopyOutcome::Broken && hosted.group.is_leader() && hosted.group.has_quorum() {
             step.fail(&"the copyset does not finish it");
         }

@@ -127,7 +127,8 @@ impl MetadataWitness {
             ogee_common::sim::spawn_blocking(move || dir.write_small(VERSION_FILE, &bytes)).await;
         match written.map_err(|e| Status::unavailable(e.to_string()))? {
             Ok(()) => self.known.lock().seen = Some(version.clone()),
-            // The reply may carry orders that free space. Other chunkservers keep the version.
+            // Follow the reply anyway, because it may carry orders that free space. Other
+            // chunkservers keep the version.
             Err(error) if error.kind() == DiskErrorKind::NoSpace => {
                 tracing::warn!(%error, "the disk has no room to save the metadata version; will retry with the next heartbeat");
             }

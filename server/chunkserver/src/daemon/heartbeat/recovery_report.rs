@@ -19,8 +19,8 @@ const MESSAGE_BYTES: usize = 1 << 20;
 const LAYER_BYTES: usize = 64;
 /// Maximum size of an ancestor or a span of seqs.
 const PAIR_BYTES: usize = 24;
-/// A replica without a majority never catches up. Well below the timeout of
-/// `ogee admin mds recover`.
+/// How long to wait for a quorum, without which a replica never catches up. Well below the timeout
+/// of `ogee admin mds recover`.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
 const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 
@@ -77,10 +77,10 @@ impl Control {
         Ok(())
     }
 
-    /// Waits until each replica has applied its present log. After a restart, acknowledged writes
-    /// are only there until an election, and a segment that no report names would read as zeros.
-    /// Gives up only after it has seen no quorum for [`QUORUM_TIMEOUT`], however slow the replay.
-    /// Returns the copysets that it gave up on.
+    /// Waits until each replica has applied its current log. After a restart, acknowledged writes
+    /// may exist only in the log until a leader is elected, and a segment that no report names
+    /// would read as zeros. Gives up only after it has seen no quorum for [`QUORUM_TIMEOUT`],
+    /// however slow the replay is. Returns the copysets that it gave up on.
     async fn catch_up(&self) -> Vec<CopysetId> {
         let mut behind = vec![];
         let mut quorum_seen = clock::now();

@@ -1,8 +1,10 @@
-//! Repeats the work on layers that a copyset may have forgotten, because it continued from a
-//! survivor or from older copies. See `docs/internals/salvage.md`.
+//! Repeats the layer tasks that a copyset may have lost because it continued from a survivor or
+//! from older copies. See `docs/internals/salvage.md`.
 //!
-//! The copyset refuses clients meanwhile. Invariants: every step is harmless if it was done before.
-//! All flattens come before any merge or deletion, which would take their sources away.
+//! The copyset refuses clients meanwhile.
+//!
+//! Invariants: every step is idempotent. All flattens run before any merge or deletion, which could
+//! remove their source pages.
 
 use super::control::{Control, LayerWork};
 use crate::daemon::layers::copying::CopyOutcome;
@@ -29,7 +31,8 @@ impl Control {
         }
     }
 
-    /// `None` if it was interrupted. The next heartbeat then starts it again.
+    /// Runs a salvage. Returns `None` if it was interrupted, and the next heartbeat then starts it
+    /// again.
     async fn salvage(&self, hosted: &HostedReplica, task: u64) -> Option<()> {
         let term = hosted.group.read_barrier().await.ok()?;
         let copyset = hosted.copyset;
@@ -55,7 +58,8 @@ impl Control {
             let entry = Command::DropLayers(LayerId(span.first)..=LayerId(span.last));
             hosted.group.propose(entry.encode(), Some(term)).await.ok()?;
         }
-        // Merges queue behind those of other copysets, so leave out what is done.
+        // Skip the merges that are already done, because merges queue behind those of other
+        // copysets.
         for merge in merges {
             if is_done(hosted, &merge).await {
                 continue;
@@ -67,7 +71,7 @@ impl Control {
         Some(())
     }
 
-    /// All pages as one.
+    /// Fetches all salvage tasks of a copyset from the MDS, page by page.
     async fn salvage_tasks(&self, copyset: CopysetId) -> Option<mds::SalvageTasks> {
         let mut all = mds::SalvageTasks::default();
         let mut request = mds::SalvageTasksRequest { copyset: copyset.0, after_layer: 0 };
@@ -88,8 +92,9 @@ impl Control {
     }
 }
 
-/// Keeps a flatten from reading through a restored clone that may have lost pages. It would fill
-/// them with the parent's data. Returns whether anything is left of the task.
+/// Cuts a flatten's ancestry off at a restored clone that may have lost pages. Otherwise the
+/// flatten would fill those pages with the parent's data. Returns whether anything is left of the
+/// task.
 fn stop_at_origin(task: &mut mds::LayerTask, unfilled: &[mds::FilledLayer]) -> bool {
     let Some(mds::layer_task::Kind::Flatten(flatten)) = &mut task.kind else { return true };
     let Some(filled) = unfilled.iter().find(|filled| filled.layer == task.layer) else {
@@ -101,8 +106,8 @@ fn stop_at_origin(task: &mut mds::LayerTask, unfilled: &[mds::FilledLayer]) -> b
     filled.origin != task.layer
 }
 
-/// Marks as lost what the copyset lacks of restores and imports whose end it has forgotten. This
-/// follows the flattens, and precedes the deletion of the origins.
+/// Marks the missing pages of restored and imported layers as lost, if the copyset no longer knows
+/// that they were filled. This must run after the flattens, and before the origins are deleted.
 async fn mark_unfilled(
     hosted: &HostedReplica,
     term: Term,
@@ -117,7 +122,8 @@ async fn mark_unfilled(
             }
         }
     }
-    // Several layers may have one origin, and an interrupted salvage must see all of them again.
+    // Mark the origins as filled only at the end. Several layers may share an origin, and an
+    // interrupted salvage must process all of them again.
     for filled in layers {
         let entry = Command::MarkFilled(LayerId(filled.origin));
         hosted.group.propose(entry.encode(), Some(term)).await.ok()?;

@@ -1,8 +1,8 @@
 //! Moves the cold marks of the copysets that are led here, if their pool is compressed.
 //!
-//! A mark names the log index that it has seen, and the next mark declares that index cold. So a
-//! page becomes cold one to two intervals after its last write, and no replica needs a history of
-//! times. A clock that jumps moves one mark early, which is harmless.
+//! Each mark records the current log index, and the next mark declares everything up to that index
+//! cold. So a page becomes cold one to two intervals after its last write, and no replica needs to
+//! store write times. A clock jump only makes one mark early, which is harmless.
 
 use super::copying::proposed;
 use crate::daemon::replicas::copysets::Copysets;
@@ -33,7 +33,7 @@ fn next_mark(
         unix_ms,
         pass: order.pass,
     };
-    // The one entry after `next_index` is the last mark itself.
+    // The copyset is idle if the only entry after `next_index` is the last mark itself.
     let is_idle = applied_index <= last.next_index + 1;
     if order.pass != last.pass {
         Some(all)

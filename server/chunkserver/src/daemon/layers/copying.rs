@@ -30,11 +30,12 @@ const PAUSE: Duration = Duration::from_secs(1);
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Merging a chunk rewrites its rows. It counts as copying this many pages.
 const MERGE_COST_PAGES: usize = 16;
-/// Merges that share one round trip and one flush. A mirror needs one for each changed chunk in
-/// every round. More would delay the guest's write that is applied after them.
+/// The number of merges proposed together, so that they share one round trip and one flush. A
+/// mirror needs a merge for each changed chunk in every sync. A larger batch would delay the guest
+/// writes that are applied after it.
 const MERGES_PARALLEL: usize = 8;
 
-/// The right to flatten. A salvage needs none.
+/// The lock that lets one flatten run at a time. A salvage runs without it.
 type FlattenTurn<'a> = Option<tokio::sync::MutexGuard<'a, ()>>;
 
 /// Schedules the flattens and merges of this process.
@@ -115,7 +116,8 @@ impl Copying {
         if self.is_salvage(task) { None } else { Some(self.flattens.lock().await) }
     }
 
-    /// Lets other flattens run while this one must wait: their copysets may have room.
+    /// Releases the turn while `must_wait` holds, so that flattens in copysets with free space can
+    /// run.
     async fn pause_while<'a>(
         &'a self,
         task: u64,

@@ -34,7 +34,8 @@ async fn sweep(copysets: &Copysets, hosted: &HostedReplica, copying: &Copying) {
     let mut goes_on = true;
     for at in hosted.store.take_unswept().await {
         if goes_on {
-            // This may wait for a long merge, which is no fault of the step.
+            // Take the lock before the step begins, so that waiting for a long merge does not make
+            // the job look stuck.
             let turn = copying.merges.lock().await;
             let step = copysets.step("reclaim", hosted.copyset).may_take(LONG_STEP);
             goes_on = free(&turn, hosted, copying, at).await;

@@ -20,7 +20,8 @@ use std::time::Duration;
 const PAUSE: Duration = Duration::from_secs(10);
 /// The pause is at least this many times as long as the count took.
 const SHARE: u32 = 50;
-/// The first count reads the whole index, at the pace that guests leave it.
+/// The time after which a count is considered stuck. It is long because the first count reads the
+/// whole index, and yields to guests.
 const COUNT_TIME_MAX: Duration = Duration::from_hours(6);
 /// Clear the cache after this many counts: it may stem from an earlier replica of the copyset.
 const CACHED_COUNTS_MAX: u32 = 100;
@@ -118,7 +119,8 @@ async fn count(
     let (mut saved_bytes, mut compressing) = (0, 0);
     let all = copysets.all();
     if ogee_common::sim::running() {
-        // What a real file system allocates does not follow from the seed.
+        // Report fixed sizes, because what a real file system allocates would make the simulation
+        // nondeterministic.
         copyset_bytes.extend(all.iter().map(|hosted| (hosted.copyset.0, 1 << 20)));
         return Ok(mds::SpaceReport { copyset_bytes, ..Default::default() });
     }
@@ -129,7 +131,8 @@ async fn count(
             Ok(counted) => {
                 let bytes = copyset_bytes.entry(hosted.copyset.0).or_default();
                 for (layer, space) in counted {
-                    // No other replica would get a deleted layer.
+                    // Leave deleted layers out of the copyset's size, because a move would not copy
+                    // them.
                     if !hosted.store.state().layers.is_gone(layer) {
                         *bytes += space.newest_bytes + space.older_bytes + space.unread_bytes;
                     }

@@ -1,7 +1,8 @@
 //! Merges the tombstones of the copysets that are led here (`docs/internals/tombstones.md`).
 //!
-//! Heartbeats fetch the MDS's spans of deleted layers page by page, round and round. A span stays
-//! true for ever, so a lost, late or repeated page or entry is harmless, and nothing is persisted.
+//! Heartbeats fetch the MDS's spans of deleted layers page by page, in an endless cycle. A deleted
+//! layer stays deleted, so a lost, late or repeated page or entry is harmless, and nothing needs to
+//! be persisted.
 
 use super::copying::proposed;
 use crate::daemon::replicas::copysets::{Copysets, HostedReplica};
@@ -49,7 +50,7 @@ impl TombstoneMerger {
             let mut led = copysets.all();
             led.retain(|hosted| hosted.group.is_leader());
             let merges = join_all(led.iter().map(|hosted| merge(hosted, &page.spans)));
-            // The next round does what is left.
+            // After a timeout, the next cycle does what is left.
             let _ = tokio::time::timeout(PAGE_TIMEOUT, merges).await;
             from = page.next;
         }
@@ -60,7 +61,8 @@ async fn merge(hosted: &HostedReplica, spans: &[mds::LayerSpan]) {
     let plan = |span: &mds::LayerSpan| {
         hosted.store.tombstone_merges(&(LayerId(span.first)..=LayerId(span.last)))
     };
-    // Without the barrier, a new leader might take a layer for empty that is not.
+    // Take a read barrier and then plan again. Otherwise a new leader that has not applied all
+    // entries could mistake a layer with data for an empty one.
     if spans.iter().all(|span| plan(span).is_empty()) || hosted.group.read_barrier().await.is_err()
     {
         return;

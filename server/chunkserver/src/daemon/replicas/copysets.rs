@@ -48,7 +48,8 @@ const CLOSE_POLL: std::time::Duration = std::time::Duration::from_millis(20);
 /// Time budget per heartbeat for creating replicas. Each takes several flushes and delays the next
 /// heartbeat, and the MDS must not mistake a slow disk for a dead one.
 const CREATE_BUDGET: std::time::Duration = std::time::Duration::from_secs(1);
-/// Deleting a large, scattered replica beside guests is stuck after this.
+/// The time after which a replica's deletion counts as stuck. Deleting a large, scattered replica
+/// while guests are active can take hours.
 const DELETION_TIME_MAX: std::time::Duration = std::time::Duration::from_hours(6);
 /// More rows than a chunkserver may ever have.
 const ROWS_MAX: usize = 65_536;
@@ -59,7 +60,8 @@ pub(crate) struct HostedReplica {
     pub(crate) replica: ReplicaId,
     pub(crate) group: RaftGroup,
     pub(crate) store: Arc<CopysetStore>,
-    /// The `conf_epoch` of the last move order. It tells the MDS that a report is newer.
+    /// The `conf_epoch` of the last move order. Reports carry it, so that the MDS knows that they
+    /// were made after that order.
     pub(crate) ordered_at: Arc<AtomicU64>,
 }
 
@@ -92,7 +94,7 @@ struct BrokenReplica {
 struct Remains {
     store: Arc<CopysetStore>,
     _fetch: Arc<dyn FetchHandler>,
-    /// Its group, when the MDS last listed it there.
+    /// The members of its group, as of the last time that the MDS listed this replica among them.
     members: Members,
 }
 
@@ -107,13 +109,14 @@ struct Replicas {
     lost: HashMap<CopysetId, ReplicaId>,
     /// Being deleted, or opened again under a new id.
     dropping: HashSet<CopysetId>,
-    /// These refuse clients.
+    /// Copysets that are being salvaged, and so refuse clients.
     salvaging: HashSet<CopysetId>,
     retirements: Retirements,
 }
 
 impl Replicas {
-    /// The store of a replica that has pages to offer, and the replicas that share its history.
+    /// The store of a replica from which others could repair pages, with the members that share its
+    /// history. `None` if it is empty, not loaded or diverged.
     fn donor(&self, copyset: CopysetId, id: ReplicaId) -> Option<(Arc<CopysetStore>, Members)> {
         let (store, group) = match self.open.get(&copyset) {
             Some(h) if h.replica != id || h.group.log_divergence().is_some() => return None,
@@ -318,13 +321,15 @@ impl Copysets {
         self.write(batch, "record a salvage in")
     }
 
-    /// Refuses the clients of exactly these copysets, and lets their survivors continue alone.
+    /// Follows the MDS's salvage orders: exactly the listed copysets refuse clients, and a replica
+    /// that is named as the survivor continues alone.
     pub(crate) fn follow_salvages(self: &Arc<Self>, orders: &[mds::Salvage]) -> Result<()> {
         let mut ended = self.table.lock().salvaging.clone();
         for order in orders {
             let copyset = CopysetId(order.copyset);
             let was_known = ended.remove(&copyset);
-            // A new replica is not a member before a later heartbeat has reported it.
+            // Skipping a replica that does not exist yet is safe, because it becomes a member only
+            // after a later heartbeat has reported it.
             let Some(hosted) = self.get(copyset) else { continue };
             if !was_known {
                 self.refuse_clients(copyset)?;
@@ -351,7 +356,7 @@ impl Copysets {
         let copyset = hosted.copyset;
         tracing::warn!(%copyset, %replica, "the majority is lost; this replica continues alone");
         let step = self.step("salvage", copyset).may_take(LONG_STEP);
-        // This only shortens the replay.
+        // Ignore a failure, because this checkpoint only shortens the replay.
         let _ = hosted.group.checkpoint().await;
         self.close(copyset, Some(hosted)).await;
         let (key, value) = encode_row(copyset, replica);
@@ -378,7 +383,8 @@ impl Copysets {
     pub(crate) fn logs(&self) -> Vec<mds::ReplicaLog> {
         let log = |h: &HostedReplica| {
             let (term, index) = h.group.log_end().map_or((0, 0), |end| (end.term.0, end.index));
-            // A new replica hears of itself only after it has all that was written before.
+            // A new replica appears in its own membership only once it has received everything that
+            // was written before it joined.
             let is_member = h.group.members().contains_key(&h.replica)
                 || h.group.learners().contains_key(&h.replica);
             let voters =
@@ -527,7 +533,8 @@ impl Copysets {
         open.chain(table.broken.iter().map(|(copyset, b)| held(*copyset, b.replica))).collect()
     }
 
-    /// Those of the replicas that the MDS wants deleted which their groups can do without.
+    /// The replicas that the MDS wants deleted and that are safe to delete now, because no
+    /// remaining member needs their pages for a repair. Starts the check for the others.
     pub(crate) fn dispensable(
         &self,
         own: u32,
@@ -552,7 +559,8 @@ impl Copysets {
             let copyset = CopysetId(held.copyset);
             let replica = ReplicaId(held.replica);
             let Some((store, known)) = table.donor(copyset, replica) else { return true };
-            // After a salvage all members are new, and our log indexes would prove nothing there.
+            // Ask only members that share this replica's history. After a salvage all members are
+            // new, and our write indexes would mean nothing to them.
             let mut members = members_of(copyset);
             members.retain(|member, _| *member != replica && known.contains_key(member));
             let request = RetirementRequest {
@@ -614,7 +622,7 @@ impl Copysets {
         replica: ReplicaId,
         hosted: Option<HostedReplica>,
     ) -> Result<()> {
-        // From here on a restart deletes it instead of opening it.
+        // Record the deletion first, so that a restart finishes it instead of opening the replica.
         let (key, value) = encode_row(copyset, replica);
         let mut batch = Batch::new();
         batch.delete(TABLE_REPLICA, &key);
@@ -650,7 +658,8 @@ impl Copysets {
         self.record_deletion(batch).await
     }
 
-    /// Waits if the disk is full. Giving up would keep the replica's space until the next start.
+    /// Commits a batch that records a deletion. It waits if the disk is full, because giving up
+    /// would keep the replica's space until the next start.
     async fn record_deletion(&self, batch: Batch) -> Result<()> {
         let written = self.store.commit(batch, BlockSet::default(), BlockSet::default()).await;
         written.map(drop).map_err(|e| self.fail("record deleted replica in", e))

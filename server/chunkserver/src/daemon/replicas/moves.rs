@@ -3,8 +3,8 @@
 //! The MDS repeats an order in every heartbeat reply until it sees the effect, so each step follows
 //! from the group's current state. Invariants: a replica becomes a voter only after catching up. At
 //! most one step runs per copyset. A started change is finished before it is reversed, because a
-//! group in joint consensus needs a majority of both configurations.
-//! A change begins only if a majority of the new voters answers: the group would stop otherwise.
+//! group in joint consensus needs a majority of both configurations. A change begins only if a
+//! majority of the new voters answers, because the group would otherwise lose its quorum.
 
 use super::copysets::{Copysets, HostedReplica};
 use crate::copyset::retirement::RetirementRequest;
@@ -57,7 +57,8 @@ fn next(group: &GroupMembership, order: &mds::MoveOrder) -> MoveStep {
     after.extend(order.added.as_ref().map(|added| ReplicaId(added.replica)));
     let has_majority = 2 * after.intersection(&group.current).count() > after.len();
     let is_due = match &order.added {
-        // The MDS may name another replica while a removal runs. Only one of them may leave.
+        // Require the voters that the order expects. The MDS may name another replica while a
+        // removal runs, and only one of the two may leave.
         None => {
             has_majority && group.voters == order.members.iter().map(|r| ReplicaId(*r)).collect()
         }
@@ -131,8 +132,8 @@ impl Moves {
     }
 }
 
-/// Has the new replica repair what it received as damaged from the one that it replaces. Once the
-/// move has ended, the operator may take that disk away. Returns whether the move may continue.
+/// Has the new replica repair its damaged pages from the replica that it replaces, because the
+/// operator may remove that disk once the move has ended. Returns whether the move may continue.
 async fn repair_from_leaving(hosted: &HostedReplica, order: &mds::MoveOrder) -> bool {
     let group = &hosted.group;
     let replica = ReplicaId(order.removed);

@@ -1,5 +1,5 @@
-//! Repairs bad pages in the background. No read may touch such a page for a long time, especially
-//! on a follower.
+//! Repairs bad pages in the background, because it may be long before a read touches them,
+//! especially on a follower.
 //!
 //! Invariants: only [`crate::copyset::repair`] rewrites pages, and only on a replica that has
 //! caught up. If the peers lag or do not reply, the row stays in the copyset's bounded queue.

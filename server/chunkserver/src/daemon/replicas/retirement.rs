@@ -1,7 +1,8 @@
-//! Holds back the deletion of a replica until a member of its group can do without it
-//! ([`crate::copyset::retirement`]).
+//! Delays the deletion of a replica until a remaining member has verified that it needs none of its
+//! pages ([`crate::copyset::retirement`]).
 //!
-//! Invariant: nothing here deletes a replica. That takes an order of the MDS from after the check.
+//! Invariant: nothing here deletes a replica. That requires an order from the MDS that arrives
+//! after the check has finished.
 
 use crate::copyset::CopysetFetch;
 use crate::copyset::retirement::RetirementRequest;
@@ -50,8 +51,9 @@ impl FetchHandler for MemberFetch {
             let Some(request) = RetirementRequest::decode(&request) else {
                 return CopysetFetch::new(self.store.clone()).fetch(request).await;
             };
-            // An empty answer means "not now". The store has noted any fatal error.
-            // A step that meets slow bad sectors continues, so that the next one is quicker.
+            // An empty answer means "not now"; the store has recorded any fatal error. The step
+            // runs as its own task and continues after the timeout, so that a retry is faster if it
+            // met slow bad sectors.
             let step = tokio::spawn(self.clone().serve(request));
             match tokio::time::timeout(ANSWER_TIMEOUT, step).await {
                 Ok(Ok(Ok(answer))) => Ok(answer),

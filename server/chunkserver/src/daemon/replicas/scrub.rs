@@ -79,7 +79,7 @@ struct ScrubProgress {
     findings: Findings,
 }
 
-/// What outlasts the start of the next scrub.
+/// The results that are kept when the next scrub starts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Findings {
     /// The differences of the last scrub that had any, and when it found the last one.
@@ -106,8 +106,9 @@ impl ScrubProgress {
         self.order = order;
         self.running = false;
         if depth == Depth::Volume {
-            // The cancel may have replaced a start that never arrived. Its caller must not see the
-            // end of an earlier verification, or it would ask again.
+            // The cancel order may have replaced a start order that never arrived. Clear the end
+            // time, because the caller would otherwise see the end of an earlier verification and
+            // ask again.
             self.finished_unix_ms = 0;
         }
     }
@@ -271,7 +272,7 @@ impl Scrub {
         !self.interval.is_zero() && since >= self.interval
     }
 
-    /// Saves the progress. RocksDB may hold writes back while it compacts.
+    /// Saves the progress on a blocking thread, because RocksDB may stall writes while it compacts.
     async fn keep(&self) {
         let mut value = vec![FORMAT];
         value.extend(postcard::to_stdvec(&*self.progress.lock()).expect("numbers always encode"));
@@ -283,7 +284,8 @@ impl Scrub {
                 error = &error as &dyn std::error::Error,
                 "save the progress of the scrub"
             );
-            // A compaction may have found damage that no read has met.
+            // The error may mean that a RocksDB compaction has found corruption that no read has
+            // hit yet.
             self.copysets.store.note(&error);
         }
     }
@@ -470,7 +472,8 @@ impl Scrub {
         let began = clock::now();
         let found = loop {
             let found = hosted.store.compare(after, to, &hosted.group.others()).await?;
-            // Once a scrub is incomplete it waits no more. A dead peer would cost it days.
+            // Once a scrub has left rows uncompared, stop retrying. With a dead peer, the timeouts
+            // would add up to days.
             let is_complete = self.progress_of(order).is_some_and(|p| p.uncompared == 0);
             if found.uncompared.is_empty() || !found.different.is_empty() || !is_complete {
                 break found;

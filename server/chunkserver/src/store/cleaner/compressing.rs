@@ -20,7 +20,8 @@ const SEARCHED_ROWS: usize = 128;
 
 /// One walk through one replica.
 struct Pass {
-    /// Not its id, because a new replica of the copyset must be walked from its start.
+    /// A reference rather than the copyset's id, because the pass must start again if the replica
+    /// is replaced.
     copyset: Weak<CopysetStore>,
     cold_index: u64,
     /// The last row searched.
@@ -32,7 +33,8 @@ struct Pass {
 #[derive(Default)]
 pub(super) struct ColdCompressor {
     pass: Option<Pass>,
-    /// The copysets take turns, so that a busy one does not starve the others.
+    /// The copyset of the latest pass. Copysets take turns, so that a busy one does not starve the
+    /// others.
     last: Option<CopysetId>,
 }
 
@@ -82,7 +84,8 @@ impl ColdCompressor {
             && let Some(key) = pass.rows.pop_front()
         {
             let MoveOutcome::Moved(pages) = copyset.compress(key, cold_index).await? else {
-                // Other rows may fit, and then make room for this one.
+                // There is no room for this row now. Retry it last, because compressing other rows
+                // may make room.
                 pass.rows.push_back(key);
                 store.free_some_blocks().await?;
                 return Ok(Some(read).filter(|read| *read > 0));
@@ -111,7 +114,7 @@ impl CopysetStore {
         last_index > Some(state.recovery.compressed_index)
     }
 
-    /// How many bytes fewer the pages take than they would without compression.
+    /// The number of bytes that compression saves in this copyset.
     pub async fn saved_bytes(&self) -> u64 {
         let mut blocks = 0;
         let walk = self.walk_chunks(ALL_LAYERS, |_, _, versions| {

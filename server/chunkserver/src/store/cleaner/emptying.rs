@@ -1,9 +1,11 @@
 //! [`SlabEmptier`]: decides when to empty slabs, and moves their pages into the gaps of others.
 //!
-//! Nothing maps a block to its page. So a *pass* picks many victims, and searches the index once.
-//! Invariants: a pass begins only if it can gain a fixed share of the data, which pays for the
-//! search. After one that gained little, the next waits until others have freed as much as it
-//! moved.
+//! There is no reverse map from blocks to pages. So a *pass* picks many victim slabs, and searches
+//! the whole index once for their pages.
+//!
+//! Invariants: a pass begins only if it can regain a fixed share of the used space, which justifies
+//! the cost of the search. After a pass that gained little, the next waits until other work has
+//! freed as many blocks as that pass moved.
 
 use super::moves::MoveOutcome;
 use crate::store::block_pool::{BlockPool, unless_full};
@@ -21,15 +23,18 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// A pass must be able to gain one block for this many used ones.
+/// A pass must be able to regain at least `1 / GAIN_SHARE` of the used blocks.
 const GAIN_SHARE: u64 = 64;
-/// It moves at most this many times that least gain, because slabs get empty only near its end.
+/// A pass moves about this many times its minimum gain at most. Passes are kept short because slabs
+/// become empty only near the end.
 const PASS_GAINS: u64 = 8;
-/// Gaining a block may cost up to this many moved ones.
+/// The most blocks that the cleaner moves in order to regain one.
 const COST_MAX: u64 = 15;
-/// Gaps are given back once the data has shrunk by one block for this many remaining ones.
+/// The cleaner starts to return gaps to the file system once the data has shrunk from its peak by
+/// `1 / SHRUNK_SHARE` of its current size.
 const SHRUNK_SHARE: u64 = 4;
-/// One block of gaps then stays for this many used ones. The last gaps are the shortest.
+/// Gaps of `1 / KEPT_SHARE` of the used blocks are left alone, because the last gaps are the
+/// shortest and cost the most to regain.
 const KEPT_SHARE: u64 = 8;
 /// Rows that one step searches.
 const SEARCHED_ROWS: usize = 128;
@@ -38,7 +43,8 @@ const ATTEMPTS_MAX: u32 = 8;
 /// In [`TABLE_CLEANER`]: the [`SpaceDebt`].
 const DEBT_KEY: &[u8] = b"debt";
 
-/// Tells the gaps that deletions leave from those of overwrites, which the next ones will fill.
+/// Tracks how much free space should be returned to the file system. It distinguishes the gaps left
+/// by deletions from those left by overwrites, which later overwrites will fill.
 #[derive(Debug, Clone, Copy, Default)]
 struct SpaceDebt {
     /// The most used blocks since `owed` was set, plus those that were taken for long runs.
@@ -60,7 +66,8 @@ impl SpaceDebt {
     fn update(&mut self, now: &PoolCounts) {
         let excess = (now.gaps + now.released).saturating_sub(now.used / KEPT_SHARE);
         self.peak = self.peak.max(now.used);
-        // The rest of a slow deletion counts too.
+        // While space is still owed, use a lower threshold, so that the rest of a slow deletion is
+        // counted too.
         let share = if self.owed > 0 { 0 } else { now.used / SHRUNK_SHARE };
         if self.peak - now.used >= share.max(now.gain_min) {
             *self = Self { peak: now.used, owed: excess };
@@ -74,11 +81,11 @@ impl SpaceDebt {
 struct PoolCounts {
     used: u64,
     released: u64,
-    /// Free, in slabs that are not empty.
+    /// Free blocks in partly used slabs.
     gaps: u64,
-    /// Ever freed.
+    /// The running total of freed blocks.
     freed: u64,
-    /// The least that is worth a pass.
+    /// The smallest gain that justifies a pass.
     gain_min: u64,
 }
 
@@ -103,15 +110,15 @@ struct Pass {
     /// The size of its victims, in blocks.
     planned: u64,
     moved: u64,
-    /// The copysets that are left. The last one has its turn.
+    /// The copysets that remain to be searched. The last one is the current one.
     copysets: Vec<CopysetId>,
-    /// The last row searched in it.
+    /// The last row that was searched in the current copyset.
     cursor: Option<RowKey>,
-    /// Its searched rows with pages to move.
+    /// The rows found so far that have pages in victims.
     owners: VecDeque<RowKey>,
-    /// How often the first of them has found no room.
+    /// How often moving the first of `owners` has failed for lack of room.
     attempts: u32,
-    /// It has left a row alone, because no gap holds one of its long runs.
+    /// Whether the pass has skipped a row because no gap was large enough for one of its long runs.
     has_left_runs: bool,
 }
 
@@ -119,13 +126,14 @@ struct Pass {
 pub(super) struct SlabEmptier {
     debt: SpaceDebt,
     stored_debt: SpaceDebt,
-    /// The blocks that were not free at the last look.
+    /// The number of used and released blocks at the last call of `plan`.
     allocated: u64,
     /// No pass begins before [`PoolCounts::freed`] reaches this, or one of `skipped` is ready.
     resumes_at: u64,
     /// The copysets whose pages the last pass could not move.
     skipped: Vec<CopysetId>,
-    /// The last pass has failed because it kept long runs whole.
+    /// Whether the next pass may split long runs, because the last one gained too little by keeping
+    /// them whole.
     may_split: bool,
     pass: Option<Pass>,
 }
@@ -146,13 +154,14 @@ impl SlabEmptier {
         self.pass.is_some()
     }
 
-    /// Ordered pages leave gaps, as deleted ones do.
+    /// Accounts for pages that were moved into sequential order. They leave gaps, as deleted pages
+    /// do.
     pub(super) const fn note_ordered(&mut self, pages: u64) {
         self.debt.peak = self.debt.peak.saturating_add(pages);
     }
 
-    /// Begins a pass if one is due. Ordering and compressing empty slabs too, so only a shortage
-    /// interrupts them.
+    /// Begins a pass if one is due. `is_moving` says that ordering or compression is at work. Both
+    /// also empty slabs, so only a shortage of space starts a pass meanwhile.
     pub(super) async fn plan(&mut self, store: &ChunkStore, is_moving: bool) -> Result<()> {
         let now = PoolCounts::of(store);
         if !store.pool.is_freeing() {
@@ -166,7 +175,8 @@ impl SlabEmptier {
             batch.put(TABLE_CLEANER, DEBT_KEY, &self.debt.encode());
             store.remember(batch).await?;
         }
-        // A running deletion may still empty the slabs for free.
+        // Wait while usage is falling, because a running deletion may empty the slabs without any
+        // copying.
         let before = std::mem::replace(&mut self.allocated, now.used + now.released);
         let is_shrinking = self.allocated + SLAB_BLOCKS < before;
         let is_ready = |id: &CopysetId| store.movable_copyset(*id).is_some();
@@ -243,7 +253,7 @@ impl SlabEmptier {
         let gain_min = if store.tuning.cleans_eagerly { 1 } else { before.gain_min };
         let has_paid_off = gained >= (before.gain_min / 4).max(moved / COST_MAX);
         self.may_split = has_left_runs && !has_paid_off;
-        // Its own moves have freed blocks too.
+        // `moved` is added twice because the pass's own moves have also freed blocks.
         self.resumes_at = if has_paid_off || self.may_split {
             0
         } else {
@@ -311,7 +321,7 @@ impl Pass {
 }
 
 impl ChunkStore {
-    /// Makes the checkpoint that frees the most blocks.
+    /// Checkpoints the copyset that has the most released blocks, in order to free them.
     pub(super) async fn free_some_blocks(&self) -> Result<()> {
         unless_full(self.on_pool(|pool| pool.write_back()).await)?;
         let healthy = self.open_copysets().into_iter().filter(|copyset| copyset.fault().is_none());
@@ -332,8 +342,9 @@ fn has_blocks_in_victim(pool: &BlockPool, row: &Row) -> bool {
 }
 
 impl CopysetStore {
-    /// Those of these rows that seem to be wanted. It leaves the cache to the guests, and
-    /// unreadable rows to the scrub.
+    /// Returns the rows among `keys` that satisfy `is_wanted`; they may have changed by then. It
+    /// bypasses the row cache so as not to evict the guests' rows, and skips unreadable rows, which
+    /// the scrub will find.
     pub(super) async fn search_rows(
         self: &Arc<Self>,
         keys: Vec<RowKey>,

@@ -25,7 +25,8 @@ use ogee_disk::{Batch, Durability, MetaStore};
 use ordering::OrderQueue;
 use std::sync::Arc;
 
-/// While slabs are emptied, one step in this many orders pages. That uses up what the others gain.
+/// While slabs are being emptied, only one step in this many orders pages, because ordering uses up
+/// the contiguous space that emptying gains.
 const ORDERING_TURN: u64 = 4;
 
 /// The outcome of [`ChunkStore::clean`].
@@ -33,7 +34,7 @@ const ORDERING_TURN: u64 = 4;
 pub enum CleanerStep {
     /// The next step may follow at once.
     Worked {
-        /// What this one has moved: less than 2 MiB, and often nothing.
+        /// The bytes that this step moved: less than 2 MiB, and often 0.
         moved_bytes: u64,
     },
     /// There is nothing that it can do now. Ask again in about a second.
@@ -48,7 +49,7 @@ pub(super) struct Cleaner {
 }
 
 impl Cleaner {
-    /// Takes up the work that the last process has left. Blocks.
+    /// Loads the work that was pending when the process last stopped. Does blocking IO.
     pub(super) fn load(meta: &dyn MetaStore, pool: &BlockPool) -> Result<Self> {
         let emptier = SlabEmptier::load(meta, pool)?;
         let queue = OrderQueue::load(meta)?;
@@ -76,7 +77,8 @@ impl ChunkStore {
             moved = emptier.step(self).await?;
         }
         if moved > Some(0) {
-            // So the step's time includes the device's, and no guest's flush finds a backlog.
+            // Flush now, so that the step's duration includes the device's time and a guest's next
+            // flush does not have to wait for these writes.
             self.on_pool(|pool| pool.files.flush()).await?;
         }
         Ok(match moved.or(has_new_reads.then_some(0)) {

@@ -4,10 +4,16 @@
 //!  without a lock                                      under the write lock
 //!  watch the old blocks ──> read, verify ──> write ──> switch the pages that still have them
 //! ```
-//! Invariants: only addresses change. They are private to a replica, so this needs no log entry,
-//! and a crash before the next checkpoint merely undoes it. A page is switched only if its old
-//! blocks were not freed meanwhile. An equal address and checksum would not prove an equal content.
-//! A compressed page stays compressed, and the frames of one move all belong to one version.
+//! Invariants:
+//!
+//! - A move changes only addresses. These are private to a replica, so it needs no log entry, and a
+//!   crash before the next checkpoint merely undoes it.
+//!
+//! - A page is switched to its copy only if its old blocks were not freed during the move.
+//!   Comparing address and checksum is not enough, because a reused block may hold different data
+//!   with the same checksum.
+//!
+//! - A compressed page stays compressed, and the frames of one move all belong to one version.
 
 use crate::store::allocator::LONG_RUN_BLOCKS;
 use crate::store::block_pool::{Allocation, BlockPool, BlockRequest, Priority};
@@ -29,7 +35,8 @@ use std::sync::atomic::Ordering;
 /// A row is scattered if reading it takes at least this many avoidable seeks. One overwritten page
 /// causes two.
 const SEEKS_MIN: usize = 3;
-/// Pages that are read at once. A guest's request may wait for as many seeks.
+/// The number of pages per read. It is small because a guest's request may queue behind one seek
+/// for each page.
 const READ_PAGES: usize = 32;
 
 #[derive(Debug, Clone, Copy)]
@@ -72,8 +79,8 @@ fn run_lengths(pages: &[MovingPage]) -> impl Iterator<Item = u64> {
     runs.map(|run| run.len() as u64)
 }
 
-/// Takes blocks for frames. Compressing frees more than it takes, so it may use the headroom like
-/// an overwrite. Otherwise a full disk could never compress. Blocks.
+/// Allocates blocks for compressed frames. Compression frees more than it takes, so it may use the
+/// headroom like an overwrite; otherwise a full disk could never be compressed. Does blocking IO.
 fn allocate_for_frames(
     pool: &Arc<BlockPool>,
     blocks: u64,
@@ -181,8 +188,9 @@ impl CopysetStore {
         Ok(MoveOutcome::Moved(read))
     }
 
-    /// `inherited_index` is the row's from before the try. If it has changed, a merge may have
-    /// brought cold pages that nobody has tried.
+    /// Records that the cold pages of a row have been tried, so that incompressible pages are not
+    /// read again. `inherited_index` is the row's value from before the attempt. If it has changed,
+    /// nothing is recorded, because a merge may have added cold pages that were never tried.
     async fn note_tried(
         self: &Arc<Self>,
         _guard: &WriteGuard<'_>,
@@ -212,8 +220,8 @@ impl CopysetStore {
         self.move_sources(row, sources, purpose).await
     }
 
-    /// No await may come between finding `sources` and this call, or a checkpoint could free one of
-    /// their blocks unseen.
+    /// Moves the pages at `sources`. The caller must not await between looking them up and this
+    /// call. Otherwise a checkpoint could free one of their blocks before the allocator watches it.
     async fn move_sources(
         self: &Arc<Self>,
         row: u8,
@@ -301,7 +309,8 @@ impl CopysetStore {
         for (page, block) in pages.iter_mut().zip(fresh.blocks()) {
             page.new = Some(PageAddress::Plain(block));
         }
-        // The thread owns the blocks, so they stay taken even if this task is cancelled.
+        // The blocking thread owns the allocation, so that cancelling this task cannot free the
+        // blocks while they are being written.
         let written = self.process.on_pool(move |pool| {
             let mut rest = &bytes[..];
             for extent in fresh.extents() {
@@ -347,7 +356,7 @@ impl CopysetStore {
         Ok(Some(fresh))
     }
 
-    /// Gives their copies to the pages that are good and unchanged.
+    /// Points each page at its new copy, unless the page is corrupt or has changed during the move.
     async fn switch(
         self: &Arc<Self>,
         row: u8,
@@ -359,7 +368,8 @@ impl CopysetStore {
         if !self.state().may_rewrite() {
             return Ok(MoveOutcome::Postponed);
         }
-        // Pinned before they are compared: a row that is loaded again may turn out to be lost.
+        // Load and pin the rows before comparing addresses, because a row that has to be loaded
+        // again may turn out to be unreadable.
         let mut loaded = LoadedRows::new();
         for version in pages.iter().filter_map(|page| page.source.version()) {
             if !loaded.contains_key(&version.row(row)) {
@@ -388,7 +398,7 @@ impl CopysetStore {
                 moves.entry(version).or_default().push((page.number, copy));
             }
         }
-        // A bad page would leave the row scattered.
+        // Give up ordering if a page is bad, because the row would remain scattered anyway.
         if moves.is_empty() || (has_bad_page && purpose == Purpose::Order) {
             return Ok(MoveOutcome::Moved(0));
         }
@@ -399,8 +409,8 @@ impl CopysetStore {
             unused.for_each(|block| state.release(block..block + 1));
         }
         for (version, pages) in &moves {
-            // Index 0: the pages keep their write indexes, and the row the index of its last
-            // change.
+            // Pass index 0, so that the pages keep their write indexes and the row keeps the index
+            // of its last change.
             self.set_pages(&guard, &mut state, 0, *version, pages, &loaded);
         }
         state.want_checkpoint();

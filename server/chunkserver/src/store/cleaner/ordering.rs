@@ -41,7 +41,8 @@ pub(super) struct OrderQueue {
     /// Rows that were read in sequence, and may be scattered.
     unchecked: RowMasks,
     rows: RowMasks,
-    /// The last row that had its turn. It goes round, so that no busy row starves the others.
+    /// The row that was ordered last. The cursor moves round-robin, so that a busy row cannot
+    /// starve the others.
     cursor: Option<(CopysetId, ChunkKey, u8)>,
 }
 
@@ -85,7 +86,8 @@ impl OrderQueue {
         Ok(!self.unchecked.is_empty())
     }
 
-    /// Orders one row. Returns how many pages it moved; `None` without room, and after each round.
+    /// Orders one row and returns how many pages it moved. Returns `None` if there is no room, or
+    /// at the end of a sweep through the queue.
     pub(super) async fn step(&mut self, store: &ChunkStore) -> Result<Option<u64>> {
         let mut done = Batch::new();
         let mut moved = None;

@@ -1,6 +1,7 @@
 //! [`SequentialReads`]: notices the rows that clients read in sequence, in requests of any size.
 //!
-//! Invariant: its memory is bounded, and a read costs one slot of a table. It may miss a row.
+//! Invariant: memory use is bounded, and a read touches one table slot per row. The detection is a
+//! heuristic and may miss a row.
 
 use crate::store::copyset_store::CopysetStore;
 use crate::store::key::{ChunkKey, first_page, pages_of_row, row_of};
@@ -14,7 +15,8 @@ use std::ops::Range;
 const SLOT_BITS: u32 = 12;
 /// A row is read in sequence once neighbouring requests have covered this many of its pages.
 const COVERED_PAGES_MIN: usize = 192;
-/// Requests are neighbours up to this many of their lengths apart: they may overtake each other.
+/// Requests count as neighbours if they start at most this many request lengths apart, because
+/// concurrent requests may arrive out of order.
 const DISTANCE_MAX: u32 = 4;
 /// Chunks that may wait for the cleaner to look at them.
 const FOUND_CHUNKS_MAX: usize = 65_536;
