@@ -1,20 +1,21 @@
-//! [`CacheAdmission`] decides which reads enter the page cache. Pure. It only steers the cache,
-//! never the data.
+//! [`CacheAdmission`] decides which reads go through the page cache. It does no IO, and its
+//! decisions affect only performance.
 //!
-//! Much data is read only once, as by a copy or a backup. So the first miss goes past the cache,
-//! and the second fills it. If the kernel evicts the data before anybody has used it, the cache is
-//! too small for it, and only some later misses try again.
+//! Much data is read only once, for example by a copy or a backup. So the first miss bypasses the
+//! cache, and the second fills it. If the kernel evicts the data before it is read again, the cache
+//! is too small for it, and only every fourth miss tries again.
 
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::os::fd::RawFd;
 
-/// Beyond this many reads of one kind, their counts start again.
+/// The most reads of one kind whose misses are tracked. At this limit, all counts are reset.
 const READS_MAX: usize = 50_000;
 const MISSES_PER_ATTEMPT: u8 = 4;
-/// A short read is sequential if it continues one of so many before it.
+/// A short read counts as sequential if it starts where one of this many recent reads ended.
 const RECENT_READS: usize = 128;
-/// One of so many short reads is always cached, so that a working set of any size gets warm.
+/// One in this many short reads is always cached, so that a working set of any size eventually
+/// becomes cached.
 const SHORT_READS_PER_FILL: u8 = 16;
 
 /// A file and a byte offset in it.
@@ -48,12 +49,14 @@ pub(crate) struct CacheAdmission {
 }
 
 impl CacheAdmission {
-    /// Counts a long read, for which `page` stands. Returns whether it should use the page cache.
+    /// Counts a long read, which is represented by one `page`. Returns whether it should use the
+    /// page cache.
     pub(crate) fn admits_long(&mut self, page: Position, is_cached: bool) -> bool {
         self.long.admits(page, is_cached)
     }
 
-    /// The same for a short read. A sequential one needs the kernel's read-ahead.
+    /// Counts a short read, and returns whether it should use the page cache. A sequential read
+    /// always should, because it benefits from the kernel's read-ahead.
     pub(crate) fn admits_short(&mut self, file: RawFd, bytes: Range<u64>, is_cached: bool) -> bool {
         let is_sequential = self.recent_ends.contains(&(file, bytes.start));
         self.recent_ends.truncate(RECENT_READS - 1);

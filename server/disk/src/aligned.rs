@@ -25,14 +25,15 @@ fn aligned_zeros(bytes: usize, unit: usize) -> BytesMut {
     memory
 }
 
-/// At least `bytes` of arbitrary content in whole huge pages, which take memory once they are used.
-/// A disk gets a direct write from them in one piece instead of page by page (ADR 0025). If the
-/// kernel has no huge pages, it uses small ones.
+/// Allocates at least `bytes` of unspecified content in whole huge pages, which take memory only
+/// once they are used. A direct write from them reaches the disk as one piece instead of page by
+/// page (ADR 0025). If the kernel has no huge pages, it uses small ones.
 #[must_use]
 pub fn huge_pages(bytes: usize) -> BytesMut {
     let mut memory = aligned_zeros(bytes, HUGE_PAGE_BYTES);
     want_huge_pages(&mut memory, true);
-    // The allocator may have used this memory before, in small pages.
+    // The allocator may have used this memory before. Release its small pages, so that the kernel
+    // can back it with huge ones.
     release_pages(&mut memory);
     memory
 }

@@ -1,5 +1,5 @@
-//! [`Ballast`]: files without content that hold bytes and inodes for the day when other files fill
-//! the file system (`docs/internals/full-disks.md`).
+//! [`Ballast`]: placeholder files that reserve bytes and inodes. They are deleted to let the daemon
+//! continue when other files fill the file system (`docs/internals/full-disks.md`).
 //!
 //! Invariant: [`DataDir::usage`] does not count released ballast as free, so new data never takes
 //! it. Nothing here needs to be durable.
@@ -13,9 +13,9 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 
-/// The least size of a part.
+/// The minimum size of each of the two parts of the ballast.
 const PART_BYTES: u64 = WAL_SEGMENT_BYTES + METADATA_ROOM_BYTES;
-/// The files of a part. The first one has all its bytes.
+/// The number of files in a part. The first holds all its bytes; the others only reserve inodes.
 const PART_FILES: u64 = 32;
 /// The most that is added for the compaction of a large metadata store.
 const COMPACTION_BYTES_MAX: u64 = 256 << 20;
@@ -24,7 +24,8 @@ const COMPACTION_BYTES_MAX: u64 = 256 << 20;
 #[derive(Debug)]
 pub struct Ballast {
     dir: DataDir,
-    /// Only a start releases it, so a program that takes every free byte cannot get it earlier.
+    /// The part that only startup releases, so that a program which takes every free byte cannot
+    /// prevent a restart.
     start: BallastPart,
     run: BallastPart,
     compaction_bytes: u64,
@@ -73,7 +74,8 @@ impl Ballast {
         released
     }
 
-    /// Takes each missing part that leaves the file system well clear of [`Ballast::is_needed`].
+    /// Recreates each missing part, if that leaves the file system well above the threshold of
+    /// [`Ballast::is_needed`].
     pub fn take(&mut self) -> Result<()> {
         if self.can_take(&self.start, PART_BYTES)? {
             self.start.take(PART_BYTES)?;
@@ -127,7 +129,7 @@ impl BallastPart {
 
     fn take(&mut self, bytes: u64) -> Result<()> {
         if let Err(error) = self.create_files(bytes) {
-            // The file system may have granted all that it had.
+            // A failed allocation may still have taken all free space, so give it back.
             self.release()?;
             return Err(DiskError::new("take ballast", &self.folder, error));
         }
@@ -152,7 +154,8 @@ impl BallastPart {
     fn release(&mut self) -> Result<()> {
         if self.folder.exists() {
             tracing::warn!(path = %self.folder.display(), "the disk is full: releasing ballast");
-            // This frees the bytes at once. XFS frees those of a removed file a little later.
+            // Truncate the file first, which frees its bytes at once. XFS frees those of a removed
+            // file only later.
             let _ = File::create(self.folder.join("0"));
             fs::remove_dir_all(&self.folder)
                 .map_err(|e| DiskError::new("release ballast", &self.folder, e))?;

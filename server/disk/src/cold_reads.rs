@@ -37,12 +37,12 @@ const READ_PARTS_MAX: usize = 256;
 /// The miss score rises by one for each short read that waits for the device, and falls by this for
 /// each that does not. So it stays high while less than a quarter of them hit the page cache.
 const HIT_SCORE: usize = 3;
-/// From this miss score on, short reads may be direct. The score ends at twice as much.
+/// From this miss score on, short reads may use direct IO. The score is capped at twice this value.
 const COLD_SCORE: usize = 32;
 /// A *long* read, of at least this size, does well without the kernel's read-ahead.
 const LONG_BYTES_MIN: usize = 256 << 10;
-/// A long read of this many parts never fills the page cache, because each part would start a
-/// read-ahead of its own. The chunk store soon rewrites such data in order, through the cache.
+/// A long read with at least this many parts never fills the page cache, because each part would
+/// start its own read-ahead. The chunk store soon rewrites such data in order, through the cache.
 const SCATTERED_PARTS_MIN: usize = 32;
 /// The limit of a *short* read. Longer reads through the page cache go to the pool.
 const SHORT_BYTES_MAX: usize = 64 << 10;
@@ -70,14 +70,15 @@ pub struct RuntimeEnded;
 pub enum ReadRoute {
     /// With [`DataFile::read_nowait`] first. [`ColdReads::read`] gets the parts that miss.
     Cached,
-    /// All with [`ColdReads::read`], through the page cache. They will probably miss it, and a
-    /// miss of [`DataFile::read_nowait`] would go to the device alone.
+    /// Read all parts with [`ColdReads::read`], through the page cache. They will probably miss it,
+    /// and a miss in [`DataFile::read_nowait`] would reach the device as a separate request instead
+    /// of in a batch.
     Batched,
     /// All with [`ColdReads::read`], past the page cache. The buffer should be page-aligned.
     Direct,
 }
 
-/// Memory that a read fills. It must give the same bytes each time.
+/// Memory that a read fills. Every dereference must return the same memory.
 pub trait ReadBuffer: DerefMut<Target = [u8]> + Send + 'static {}
 impl<B: DerefMut<Target = [u8]> + Send + 'static> ReadBuffer for B {}
 
@@ -86,7 +87,8 @@ impl<B: DerefMut<Target = [u8]> + Send + 'static> ReadBuffer for B {}
 pub struct ColdReads<B> {
     ring: OnceLock<Option<ReadRing<B>>>,
     admission: Mutex<CacheAdmission>,
-    /// Room for the parts of long reads. They leave the rest of the ring to short reads.
+    /// Limits the parts of long reads in flight, so that the rest of the ring is left to short
+    /// reads.
     long_parts: Semaphore,
 }
 
@@ -128,8 +130,8 @@ impl<B: ReadBuffer> ColdReads<B> {
         }
     }
 
-    /// The route for data that is read once, in order to move it. Through the page cache, each of
-    /// its parts would start a read-ahead of blocks that nobody wants.
+    /// The route for data that is read once in order to move it. It prefers direct IO, because
+    /// through the page cache each part would start a useless read-ahead.
     pub fn route_once(&self, parts: &[Part]) -> ReadRoute {
         let is_possible = suits_ring(parts)
             && parts.iter().all(|part| part.file.direct_fd().is_some())
@@ -143,11 +145,12 @@ impl<B: ReadBuffer> ColdReads<B> {
         !self.admission.lock().admits_short(fd, *offset..offset + range.len() as u64, is_cached)
     }
 
-    /// Judges by one page of the longest part.
+    /// Whether a long read should bypass the page cache, judged by one page of its longest part.
     fn is_long_read_cold(&self, parts: &[Part]) -> bool {
         let Some(part) = parts.iter().max_by_key(|part| part.range.len()) else { return false };
         let Some(fd) = part.file.direct_fd() else { return false };
-        // The page before a round offset, so that reads with other bounds mostly choose it too.
+        // Sample the page before a power-of-two boundary, so that overlapping reads with different
+        // bounds mostly choose the same page.
         let len = part.range.len() as u64;
         let page = ((part.offset + len) >> len.ilog2() << len.ilog2()) - ALIGN as u64;
         let is_cached = part.file.may_be_cached(page);

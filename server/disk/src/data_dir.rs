@@ -20,9 +20,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// The file that the owner locks. Its content means nothing.
+/// The file that the owner locks. Its content is irrelevant.
 pub const LOCK_NAME: &str = "LOCK";
-/// An empty directory may hold these. The root of every ext4 has the second.
+/// Names that a directory may hold and still count as empty. Every ext4 root has `lost+found`.
 const IGNORED_NAMES: [&str; 2] = [LOCK_NAME, "lost+found"];
 
 /// How long [`DataDir::open`] waits for a former owner.
@@ -41,7 +41,7 @@ pub(crate) fn take(lock: &File, limit: Duration, op: &'static str, path: &Path) 
 /// Turns off copy-on-write for an empty file on btrfs. An overwrite then needs no free space.
 pub(crate) fn overwrite_in_place(file: &File) -> io::Result<()> {
     if fstatfs(file)?.f_type == libc::BTRFS_SUPER_MAGIC {
-        // btrfs refuses the new flag beside an inherited choice about compression.
+        // btrfs refuses `NOCOW` together with an inherited compression flag, so clear those first.
         const NO_COMPRESSION: IFlags = IFlags::from_bits_retain(0x400);
         let flags = ioctl_getflags(file)? - IFlags::COMPRESSED - NO_COMPRESSION;
         ioctl_setflags(file, flags)?;

@@ -24,7 +24,8 @@ use std::sync::{Arc, OnceLock};
 /// write that creates it, and every later write walks all blocks of its folio. A 4 KiB write costs
 /// 20 us in a 1 MiB folio and 5 us in a 64 KiB folio.
 const WRITE_STEP: u64 = 64 << 10;
-/// The size of a full block file. Data beyond it would always be read through the page cache.
+/// The bytes of a file whose cache state can be probed: the size of a full block file. Data beyond
+/// this would always be read through the page cache.
 const PROBED_BYTES: u64 = 1 << 40;
 
 /// IO counters for the data files of a directory since it was opened.
@@ -46,7 +47,7 @@ pub struct DataCounters {
 #[derive(Debug)]
 pub struct DataFile {
     file: File,
-    /// The same file for direct IO, which is a mode of the handle.
+    /// A second handle for direct IO, because `O_DIRECT` applies to a whole handle.
     direct: Option<File>,
     probe: OnceLock<Option<CacheProbe>>,
     path: PathBuf,
@@ -86,7 +87,7 @@ impl DataFile {
         self.direct.as_ref().map(File::as_raw_fd)
     }
 
-    /// Whether the page cache holds the byte at `offset`, or the kernel does not tell.
+    /// Whether the page cache holds the byte at `offset`. Also true if the kernel does not tell.
     pub(crate) fn may_be_cached(&self, offset: u64) -> bool {
         let probe = self.probe.get_or_init(|| CacheProbe::new(&self.file, PROBED_BYTES));
         probe.as_ref().and_then(|probe| probe.is_cached(offset)).unwrap_or(true)
@@ -223,8 +224,8 @@ impl DataFile {
         Ok(())
     }
 
-    /// Takes the space of a range from the file system, if that can reserve space at all. Fails
-    /// with `NoSpace` or `Io`.
+    /// Preallocates a range, or does nothing if the file system does not support that. Fails with
+    /// `NoSpace` or `Io`.
     pub fn reserve(&self, offset: u64, len: u64) -> Result<()> {
         let op = "reserve space in data file";
         fault::check(&self.faults, DiskOp::Create, op, &self.path)?;
@@ -238,7 +239,7 @@ impl DataFile {
         }
     }
 
-    /// Whether its path still leads to this file. Writes to a deleted file succeed, and are lost.
+    /// Whether the path still leads to this file. Writes to a deleted file succeed, but are lost.
     pub fn has_its_name(&self) -> bool {
         match (self.file.metadata(), self.path.metadata()) {
             (Ok(open), Ok(named)) => open.dev() == named.dev() && open.ino() == named.ino(),

@@ -77,7 +77,8 @@ impl SimulatedDevice {
         self.state.lock().bytes_per_second = bytes_per_second;
     }
 
-    /// Other programs take all free space but `bytes`, or give back as much as they can.
+    /// Simulates other programs that fill the device until `bytes` are free, or as close to that as
+    /// they can get by giving space back.
     pub fn leave_free(&self, bytes: u64) {
         let mut state = self.state.lock();
         state.foreign_bytes = (self.total_bytes - state.reserved_bytes()).saturating_sub(bytes);

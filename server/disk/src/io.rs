@@ -77,8 +77,8 @@ fn advise(memory: &mut [u8], advice: libc::c_int) {
 
 /// Tells which pages of a file are cached. Unlike a read with `RWF_NOWAIT`, it starts no IO.
 ///
-/// It is a mapping that is never accessed, so it takes addresses but no memory. (`cachestat` would
-/// be simpler, but needs Linux 6.5.)
+/// It is a memory mapping that is never accessed, so it uses address space but no memory.
+/// (`cachestat` would be simpler, but needs Linux 6.5.)
 #[derive(Debug)]
 pub(crate) struct CacheProbe {
     address: usize,

@@ -24,7 +24,8 @@ use std::time::Duration;
 /// How long [`LogFile::open`] waits for a former owner. A killed process releases the lock as soon
 /// as its last write completes.
 const LOCK_LIMIT: Duration = Duration::from_secs(10);
-/// Bytes written at a time when a file is created. Flushes of the log queue behind them.
+/// Bytes written at a time when a file is created. The steps are small because the log's flushes
+/// queue behind them.
 const ZERO_STEP: usize = 256 << 10;
 const WRITE: &str = "write log file";
 
@@ -143,7 +144,8 @@ fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
     for at in (0..bytes).step_by(ZERO_STEP) {
         let step = usize::try_from(bytes - at).unwrap_or(ZERO_STEP).min(ZERO_STEP);
         file.write_all_at(&zeros[..step], at)?;
-        // This and the last step matter only if the file system has buffered the write.
+        // This write-back and the final cache drop matter only if the file system has buffered the
+        // write.
         crate::io::write_back(file, at, step as u64)?;
     }
     file.sync_all()?;

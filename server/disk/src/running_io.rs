@@ -1,7 +1,7 @@
 //! [`RunningIo`]: how long the oldest unfinished operation has run, without a clock in the IO path.
 //!
-//! Time is counted in the ticks of one observer. So a process that was stopped for an hour does not
-//! blame its disk.
+//! Time is counted in the ticks of one observer, so that a process that was suspended for an hour
+//! does not blame its disk.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -25,13 +25,14 @@ struct Generations {
 pub struct RunningIo(Mutex<Generations>);
 
 impl RunningIo {
-    /// Call it before the operation.
+    /// Call this before the operation, and drop the guard when it ends.
     #[must_use]
     pub fn begin(&self) -> IoGuard {
         self.0.lock().current.clone()
     }
 
-    /// Returns for how many whole ticks the oldest operation has run.
+    /// Advances time by one tick, and returns for how many whole ticks the oldest operation has
+    /// run.
     pub fn tick(&self) -> u32 {
         let Generations { ticks, current, earlier } = &mut *self.0.lock();
         *ticks = ticks.wrapping_add(1);

@@ -1,7 +1,7 @@
 //! [`Watermark`]: a small file that says how much of a log is known to be durable.
 //!
-//! A log cannot tell by itself whether its end was torn by a power cut or lost later. The first is
-//! normal; the second loses acknowledged data. Recovery must reach the watermark, and may drop
+//! A log alone cannot tell whether its end was torn by a power cut, which is normal, or was lost
+//! later, which loses acknowledged data. So recovery must reach the watermark, and may drop
 //! whatever lies beyond it.
 //!
 //! Invariant: the owner raises a watermark only *after* the log is durable that far. So a stale
@@ -66,7 +66,8 @@ impl Watermark {
             let temp = folder.join(TEMP_NAME);
             let file = File::create(&temp)?;
             crate::data_dir::overwrite_in_place(&file)?;
-            // btrfs keeps a shorter file among its metadata, where each change needs free space.
+            // Write a whole page, because btrfs stores a shorter file inline in its metadata, where
+            // each change needs free space.
             file.write_all_at(&[0; crate::ALIGN], 0)?;
             file.write_all_at(&encode(value), 0)?;
             file.write_all_at(&encode(value), SECOND_SLOT as u64)?;

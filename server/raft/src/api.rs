@@ -129,9 +129,10 @@ pub trait WalBypass: Send + Sync + 'static {
         None
     }
 
-    /// A follower has refused a frame with this command for its checksum. The frame ends at log
-    /// index `index`. If the command is damaged, the owner must stop this replica: it would send
-    /// the command for ever, and its group could commit nothing.
+    /// Called when a follower has rejected a frame with this command because of a checksum
+    /// mismatch. The frame ends at log index `index`. If the command is corrupt here, the owner
+    /// must stop this replica. Otherwise it would resend the command forever, and its group could
+    /// commit nothing.
     fn refused(&self, _index: u64, _command: &Bytes) {}
 
     /// Bytes of the command that a reference stands for.
@@ -141,9 +142,9 @@ pub trait WalBypass: Send + Sync + 'static {
     fn read_back(&self, reference: Bytes) -> BoxFuture<'_, Option<Bytes>>;
 }
 
-/// Lets a follower refuse what its disk has no room for. An entry in the log must be applied, and
-/// one that waits for space would hold the log of all groups. The leader treats a refusal like a
-/// lost request, so any answer is safe.
+/// Lets a follower refuse entries for which its disk has no room. Once an entry is in the log it
+/// must be applied, and one that waits for space would keep the shared log of all groups from being
+/// trimmed. The leader treats a refusal like a lost request, so any answer is safe.
 pub trait RoomCheck: Send + Sync + 'static {
     /// Whether to append these commands, each with its index. The group has committed the log up to
     /// `committed`. With `is_needed`, the leader cannot commit without this replica, and has
@@ -164,8 +165,8 @@ pub trait RoomCheck: Send + Sync + 'static {
 
 /// A replicated state machine. Calls are never cancelled unless the process exits.
 pub trait StateMachine: Send + Sync + 'static {
-    /// Whether an install fetches only what has changed since the one before. A leader then
-    /// follows a long install with a short one, and need not keep its log during the first.
+    /// Whether an install fetches only what has changed since the previous one. A leader can then
+    /// follow a long install with a short one, and need not keep its log during the first.
     const INSTALLS_CHANGES_ONLY: bool = false;
 
     /// The position of the last durable checkpoint. Called once, before anything else.
@@ -193,7 +194,8 @@ pub trait StateMachine: Send + Sync + 'static {
         None
     }
 
-    /// With `None` (the default), a follower takes all that fits into its log. Called once.
+    /// The check for free space on a follower. With `None` (the default), a follower accepts
+    /// everything that fits into its log. Called once.
     fn room_check(&self) -> Option<Arc<dyn RoomCheck>> {
         None
     }
@@ -221,8 +223,8 @@ pub trait StateMachine: Send + Sync + 'static {
         vec![]
     }
 
-    /// The newest entry that an install has brought effects of, if that is not applied yet. A
-    /// replica that continues alone may skip to this position with a blank entry.
+    /// The newest entry whose effects an install has fetched, if it is beyond the applied position.
+    /// A replica that continues alone may skip to this position with a blank entry.
     fn ahead(&self) -> Option<LogPos> {
         None
     }

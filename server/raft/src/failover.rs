@@ -19,7 +19,8 @@ const ARBITER: u64 = 0;
 /// See [`crate::RaftGroup::fail_over`].
 pub(crate) async fn run(replica: &Replica, Term(term): Term) -> Result<(), MembershipError> {
     let vote = Vote::new_committed(term, ARBITER);
-    // Each append starts a lease, so a repeated one would put off the election.
+    // Skip this step on a retry, because each append starts a lease and would postpone the
+    // election.
     if replica.vote() != vote {
         append(replica, vote, None, vec![]).await?;
     }
@@ -39,7 +40,7 @@ pub(crate) async fn run(replica: &Replica, Term(term): Term) -> Result<(), Membe
     let payload = EntryPayload::Membership(alone.map_err(|_| MembershipError::Refused)?);
     let entry = Entry { log_id: LogId::new(term.into(), last.index + 1), payload };
     append(replica, vote, Some(last), vec![entry]).await?;
-    // Nobody competes, so the election needs no random delay after the lease.
+    // There is no other candidate, so the election needs no random delay after the lease.
     replica.timer.suspect(0);
     Ok(())
 }

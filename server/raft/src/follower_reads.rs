@@ -1,8 +1,8 @@
 //! Lets a follower serve reads under a *read lease* from its leader (ADR 0034).
 //!
 //! A follower asks for a lease at its first read, and renews it while reads continue. A group
-//! without such reads pays nothing. Invariant: a read lease ends before another leader can be
-//! elected.
+//! without follower reads has no overhead. Invariant: a read lease ends before another leader can
+//! be elected.
 
 use crate::api::RaftError;
 use crate::codec::{ReadFloor, ReadLease, ReadLeaseRequest};
@@ -26,7 +26,8 @@ const LEASE_WAIT: Duration = Duration::from_millis(100);
 const URGENT_FOR: Duration = Duration::from_millis(20);
 /// The time between urgent requests while a read waits.
 const URGE_INTERVAL: Duration = Duration::from_millis(10);
-/// The same after reads that do not wait. Most small writes must stay on the fast path.
+/// The time between urgent requests for reads that do not wait. It is longer so that most small
+/// writes stay on the fast path.
 const REFUSED_URGE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Allows one read of a follower's state machine.
@@ -37,23 +38,26 @@ pub struct FollowerReadPermit {
 }
 
 impl FollowerReadPermit {
-    /// Ask this after the read. It is void if the install of a Raft snapshot has begun meanwhile.
+    /// Check this after the read, and discard the result if it is false: a Raft snapshot install
+    /// began during the read.
     pub fn is_valid(&self) -> bool {
         self.installing.has_changed().is_ok_and(|has_changed| !has_changed)
     }
 }
 
-/// Answers a follower's request. `None` unless this replica could serve a read itself.
+/// Handles a follower's request for a read lease. Returns `None` unless this replica could serve a
+/// read itself.
 pub(crate) fn grant(replica: &Replica, request: ReadLeaseRequest) -> Option<ReadLease> {
     let now = clock::now();
     let LeaseRead::Granted(Term(term)) = replica.lease_read(now) else { return None };
     let members = replica.metrics.borrow_watched().membership_config.clone();
     let process = members.get_node(&request.holder)?.process;
     let answered = |sets: &[BTreeSet<u64>]| replica.lease.held(term, replica.id.0, sets, now);
-    // The holder must have answered too. One that we cannot reach would delay every fence.
+    // The holder must have answered recently too, because every fence would have to wait for the
+    // lease of an unreachable holder to expire.
     let since = answered(members.get_joint_config())?.min(answered(&[[request.holder].into()])?);
     let until = since + replica.tuning.read_lease();
-    // A tenth is the margin for the holder's clock.
+    // Shorten the lease by a tenth, as a margin for drift of the holder's clock.
     let duration = until.checked_duration_since(now)? * 9 / 10;
     let holder = LeaseHolder { replica: request.holder, process, until };
     let applied = ReadFloor { term, index: replica.machine.applied_prefix().index() };
@@ -117,7 +121,8 @@ fn obstacle(
     }
     let metrics = replica.metrics.borrow_watched();
     let follows = metrics.current_term == term && metrics.state != ServerState::Leader;
-    // Only an entry of this term proves that we have the leader's history, also after a salvage.
+    // Count only an applied entry of this term, because only that proves that we share the leader's
+    // history, even after a salvage.
     let applied = metrics.last_applied.filter(|id| id.leader_id.term == term).map(|id| id.index);
     drop(metrics);
     if !follows {
@@ -138,7 +143,8 @@ fn obstacle(
     }
 }
 
-/// Has both sides stop batching for a moment, unless that was asked for within `interval`.
+/// Asks the leader and this follower to suspend batching briefly, so that the follower catches up.
+/// Does nothing if it already asked within `interval`.
 fn urge(replica: &Arc<Replica>, interval: Duration) {
     let mut held = replica.held_lease.lock();
     if held.urged.is_some_and(|at| at.elapsed() < interval) {

@@ -22,7 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Longer than an election, so that a change of leader does not show as an outage.
+/// How long contact with a leader or follower counts as recent. It is longer than an election, so
+/// that a change of leader does not show as an outage.
 const CONTACT_WINDOW: Duration = Duration::from_secs(3);
 /// While a member catches up, the log keeps this many times [`crate::RaftTuning::tail_entries`].
 const CATCH_UP_TAIL_FACTOR: u64 = 16;
@@ -117,12 +118,13 @@ impl RaftGroup {
         follower_reads::barrier(&self.0, term, index, time_limit).await
     }
 
-    /// Returns when no follower can pass its barrier without the commands that this replica has
-    /// proposed and applied. That takes no time if no follower serves reads, one round trip if
-    /// those answer, and else less than a lease.
+    /// Waits until no follower can serve a read without having applied everything that this replica
+    /// has applied. That is immediate if no follower serves reads, takes one round trip if those
+    /// followers answer, and otherwise takes less than one lease period.
     pub fn fence_followers(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            // A sole survivor needs no votes, and has forgotten the leases that it granted.
+            // After a restart, wait out one lease. A sole survivor can lead without waiting for
+            // votes, and has forgotten the read leases that it granted before.
             if clock::now() < self.0.votes_from {
                 tokio::time::sleep_until(self.0.votes_from).await;
             }
@@ -133,8 +135,9 @@ impl RaftGroup {
         })
     }
 
-    /// Waits for a read of the state machine from the disk. If that takes long, the log writes an
-    /// empty record. Otherwise nobody would notice a disk that hangs while clients only read.
+    /// Awaits a disk read of the state machine. If that takes long, it has the log write an empty
+    /// record, because a hung disk is detected through the log and would go unnoticed while clients
+    /// only read.
     pub async fn watch_disk_read<F: Future + Unpin>(&self, mut read: F) -> F::Output {
         let mut is_slow = false;
         loop {
@@ -214,15 +217,16 @@ impl RaftGroup {
     /// Makes this replica the only voter, and the others learners. It leads one lease later, and no
     /// committed entry is lost. The call may be repeated, also after a crash.
     ///
-    /// The caller must have `term` from an arbiter that gives none to another replica before the
-    /// group has committed two voters in a later term. Fails with `Refused` if this replica is in a
-    /// later term, or if its group could commit without it.
+    /// The caller must have obtained `term` from an arbiter. That arbiter must grant no term to
+    /// another replica until the group has committed a membership of two voters in a later term.
+    /// Fails with `Refused` if this replica is in a later term, or if its group could commit
+    /// without it.
     pub fn fail_over(&self, term: Term) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(failover::run(&self.0, term))
     }
 
-    /// What the reply to an applied command of so many bytes should wait for, if this sole voter's
-    /// learner must catch up. It takes at most two seconds.
+    /// Returns a future that the reply to an applied command of `bytes` should wait for, if this
+    /// replica is a sole voter whose learner must catch up. The wait is at most two seconds.
     pub fn wait_for_learner(&self, pos: LogPos, bytes: usize) -> Option<BoxFuture<'_, ()>> {
         let pace = &self.0.catch_up.pace;
         if pace.is_on() { Some(Box::pin(pace.wait(pos.index, bytes))) } else { None }
@@ -277,7 +281,8 @@ impl RaftGroup {
             if let Some(proposals) = &replica.proposals
                 && self.is_leader()
             {
-                // openraft purges only what its core has applied, and a leader's core lags.
+                // openraft purges only what its core has applied, and on the fast path a leader's
+                // core lags. So let it catch up first.
                 let goal = proposals.sync_core();
                 let mut metrics = replica.metrics.clone();
                 let caught_up =

@@ -58,7 +58,8 @@ async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<OutgoingHeartbeat>) {
         _ => return,
     };
     let decode = |bytes: &[u8]| codec::decode_heartbeats_reply(bytes, lines.len());
-    // The payload has no checksum, but it only says who needs a real heartbeat.
+    // The payload has no checksum. That is acceptable because it only lists the followers that need
+    // a real heartbeat.
     let behind = decode(&frame.payload()).unwrap_or_default();
     let refused = match decode(frame.op_header()) {
         Ok(refused) => refused,

@@ -1,12 +1,13 @@
-//! A disk that hangs while its process runs: a dying drive, or a controller that resets.
+//! Detects a disk that hangs while its process keeps running, such as a dying drive or a controller
+//! that resets.
 //!
-//! Raft alone does not get over that. The leader still sends heartbeats, so nobody replaces it,
-//! but its reads and large writes never end. So a process whose log makes no progress leaves its
-//! groups for as long as that lasts. Its leaders hand over, and its replicas refuse all Raft
-//! requests, which would otherwise pile up in memory.
+//! Raft alone does not recover from that. The leader still sends heartbeats, so it is not replaced,
+//! but its reads and large writes never complete. So a process whose log makes no progress
+//! withdraws from its groups for as long as that lasts. Its leaders hand over, and its replicas
+//! refuse all Raft requests, which would otherwise pile up in memory.
 //!
-//! Invariant: a wrong verdict costs an election, never data. Raft allows a leadership transfer and
-//! the loss of a request at any time.
+//! Invariant: a false alarm costs an election, never data, because Raft allows a leadership
+//! transfer and the loss of a request at any time.
 
 use ogee_common::clock::{self, Instant};
 use parking_lot::Mutex;
@@ -15,10 +16,11 @@ use std::time::Duration;
 
 /// A log that has work and completes none of it for this long is on a hung disk.
 const HUNG_AFTER: Duration = Duration::from_secs(2);
-/// The log may wait this long behind other work that the disk does complete.
+/// The limit instead of `HUNG_AFTER` while the disk is completing other slow IO, and so is only
+/// busy.
 const STARVED_AFTER: Duration = Duration::from_secs(30);
-/// This many ticks in a row must agree. A process that was stopped needs a moment to see that its
-/// write has long been complete.
+/// The disk must look hung for this many ticks in a row, because a process that was suspended needs
+/// a moment to notice that its write has completed.
 const TICKS_TO_CONFIRM: u32 = 4;
 
 /// Whether the disk of this process hangs.
@@ -33,13 +35,14 @@ impl DiskHealth {
         self.late_ticks.load(Ordering::Relaxed) >= TICKS_TO_CONFIRM
     }
 
-    /// Records that a slow read or write has ended: the disk works through a long queue. A fast one
-    /// proves nothing, because a cache may have served it.
+    /// Records that a slow read or write has completed, which shows that the disk is working
+    /// through a long queue. A fast one proves nothing, because a cache may have served it.
     pub(crate) fn note_slow_io(&self) {
         *self.last_slow_io.lock() = Some(clock::now());
     }
 
-    /// Takes, on each tick, the time for which the log has waited for the disk.
+    /// Updates the verdict. Call it on each tick with the time for which the log has waited for the
+    /// disk.
     pub(crate) fn observe(&self, waited: Duration) {
         let is_busy = self.last_slow_io.lock().is_some_and(|at| at.elapsed() < HUNG_AFTER);
         let limit = if is_busy { STARVED_AFTER } else { HUNG_AFTER };

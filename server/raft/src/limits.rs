@@ -14,8 +14,8 @@ pub(crate) const RAFT_APPEND_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize - 
 pub(crate) const RAFT_PROPOSAL_BYTES_MAX: usize = 64 << 20;
 /// Entries given to a state machine at once.
 pub(crate) const RAFT_APPLY_ENTRIES_MAX: usize = 256;
-/// How long another replica may work on a fetch for a repair or a comparison. Time on the way does
-/// not count. A fetch for an install waits until the leader changes.
+/// How long another replica may take to serve a fetch for a repair or a comparison, not counting
+/// transmission time. A fetch for an install has no timeout, and fails when the leader changes.
 pub const RAFT_FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest pause between two attempts to make a Raft connection.
 pub const RAFT_RECONNECT_MAX: Duration = Duration::from_millis(500);

@@ -1,8 +1,9 @@
 //! Applies a follower's own log before a snapshot replaces it.
 //!
-//! After a restart a follower does not know which of its entries were committed, and a leader that
-//! has purged them cannot tell it. But they may be the last good copy of their data, and they would
-//! hold the log of all groups for as long as the install takes.
+//! After a restart, a follower does not know which of its entries were committed, and a leader that
+//! has purged them cannot tell it through AppendEntries. They should still be applied: they may be
+//! the last good copy of their data, and they would keep the shared log from being trimmed for as
+//! long as the install takes.
 //!
 //! Invariant: the core gets only requests that the sender could have made if it had kept its log.
 
@@ -21,7 +22,8 @@ pub(crate) async fn settle(
     vote: Vote,
     term_ends: &[LogPos],
 ) -> Result<(), Fatal<TypeConfig>> {
-    // A term has one leader, so our entries of that term are a prefix of what it committed.
+    // A term has only one leader, so our entries of that term are committed up to the lower of our
+    // last index and the term's end.
     let shared = term_ends.iter().rev().find_map(|end| {
         let own = replica.wal.last_of_term(replica.group, end.term.0)?;
         Some(LogPos { term: end.term, index: own.min(end.index) })
@@ -32,7 +34,7 @@ pub(crate) async fn settle(
         return Ok(());
     }
     if let Some(next) = term_ends.iter().find(|end| end.index > shared.index) {
-        // A conflict truncates our log there.
+        // If our next entry has a different term, the conflict truncates our log there.
         append(replica, vote, log_id_at(LogPos { index: shared.index + 1, ..*next }), None).await?;
     }
     let mut metrics = replica.metrics.clone();

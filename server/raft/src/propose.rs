@@ -112,7 +112,8 @@ async fn reserve_slots(
         };
         let replica = replica.upgrade()?;
         let mut results = replica.raft.client_write_many(slots).await.ok()?;
-        // The core appends the slots before it sends any result but a refusal.
+        // Stop waiting once the slots are reserved. The only result that the core sends before it
+        // appends them is a refusal.
         let result = tokio::select! {
             biased;
             () = proposals.until_reserved() => continue,

@@ -1,7 +1,7 @@
 //! The read leases that a replica has granted as leader, and the one that it holds as follower.
 //!
 //! [`crate::follower_reads`] grants and uses them, and ADR 0034 has the proof. Invariants: a floor
-//! never falls. A leader knows each holder for at least as long as that one uses its lease.
+//! never falls. A leader tracks each holder for at least as long as the holder may use its lease.
 
 use crate::codec::{ReadFloor, ReadLease};
 use crate::transport::links::{Lane, Links};
@@ -14,8 +14,9 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The floor follows the leader up to three times this late. Otherwise a tenant could ask a stuck
-/// follower for data that was erased long before the tenant got the volume.
+/// The floor trails the leader's applied index by at most three times this delay. If it did not
+/// advance, a tenant could read data from a stuck follower that was erased long before the tenant
+/// got the volume.
 const FLOOR_DELAY: Duration = Duration::from_secs(10);
 
 /// A follower with a lease.
@@ -52,8 +53,9 @@ impl GrantedState {
 pub(crate) struct GrantedLeases(Mutex<GrantedState>);
 
 impl GrantedLeases {
-    /// Records a lease and returns its floor, unless the leases of this term are recalled. The
-    /// first floor of a term is what the leader has `applied`, which covers all earlier fences.
+    /// Records a lease and returns its floor, or returns `None` if the leases of this term have
+    /// been recalled. The first floor of a term is what the leader has `applied`, which covers all
+    /// earlier fences.
     pub(crate) fn grant(&self, mut holder: LeaseHolder, applied: ReadFloor) -> Option<ReadFloor> {
         let mut state = self.0.lock();
         if applied.term > state.floor.term {
@@ -70,18 +72,19 @@ impl GrantedLeases {
         Some(state.floor)
     }
 
-    /// Returns when no lease of this leader lets a follower serve without having applied `index`.
+    /// Waits until no lease of this leader lets a follower serve reads without having applied
+    /// `index`.
     pub(crate) async fn raise_floor(&self, links: &Arc<Links>, group: u64, index: u64) {
         let term = self.0.lock().floor.term;
         self.announce(links, group, ReadFloor { term, index }).await;
     }
 
-    /// Returns when no follower uses a lease of `term`, or ever will.
+    /// Revokes the leases of `term`, and waits until no follower can use one any more.
     pub(crate) async fn recall(&self, links: &Arc<Links>, group: u64, term: u64) {
         self.announce(links, group, ReadFloor { term, index: ReadFloor::NEVER }).await;
     }
 
-    /// Waits until each holder knows of `floor`, or has lost the lease that it has now.
+    /// Waits until each holder has acknowledged `floor`, or its current lease has expired.
     async fn announce(&self, links: &Arc<Links>, group: u64, floor: ReadFloor) {
         let holders = {
             let mut state = self.0.lock();
@@ -94,7 +97,8 @@ impl GrantedLeases {
             let links = links.clone();
             tokio::time::timeout_at(holder.until, async move {
                 if call(&links, holder.process, Opcode::RaftReadFloor, head).await.is_none() {
-                    // A holder that we cannot reach may still serve its own host.
+                    // Wait for the lease to expire, because a holder that we cannot reach may still
+                    // serve clients on its own host.
                     std::future::pending::<()>().await;
                 }
             })
@@ -118,7 +122,7 @@ pub(crate) struct HeldLease {
     pub(crate) used: Option<Instant>,
     /// The last urgent request.
     pub(crate) urged: Option<Instant>,
-    /// The last request brought no lease, so reads do not wait for one.
+    /// The last request for a lease failed, so reads do not wait for one.
     pub(crate) is_refused: bool,
 }
 

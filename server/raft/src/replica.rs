@@ -42,7 +42,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// How long replicas stay in step after one has fetched from another.
+/// How long batching is suspended after a fetch, so that the replicas have applied the same
+/// entries.
 const IN_STEP_FOR: Duration = Duration::from_secs(1);
 
 /// The replicas of a process, by group. `None` while a group is being opened.
@@ -168,8 +169,9 @@ impl Replica {
         pending_vote
     }
 
-    /// Follows up on recent entries: delivers deferred ones, and tells the log which ones this
-    /// replica has applied and, if it leads, no follower lacks.
+    /// Periodic work after recent entries: delivers deferred entries to the core, and tells the log
+    /// which entries can leave its cache because they are applied here and, on a leader, replicated
+    /// to all followers.
     pub(crate) fn maintain(&self, now: Instant) {
         if let Some(deferred) = &self.deferred {
             deferred.tick(now);
@@ -189,7 +191,7 @@ impl Replica {
         self.raft.trigger().purge_log(upto).await.map_err(|_| RaftError::Stopped)
     }
 
-    /// The slack of the slowest path to another member.
+    /// The extra time to allow for the slowest network path to another member.
     fn slack(&self) -> Duration {
         let members = self.metrics.borrow_watched().membership_config.clone();
         members.nodes().map(|(_, node)| self.links.slack(node.process)).max().unwrap_or_default()
@@ -218,7 +220,8 @@ impl Replica {
     ///
     /// Behind a closed port or a wrong MTU, a leader can still send heartbeats, and would stay
     /// leader while no client reaches it. So a replica neither follows nor elects a process that it
-    /// cannot reach itself, unless it has no majority otherwise or has given in ([`Tolerance`]).
+    /// cannot reach itself, unless it has no majority otherwise or tolerates it for now
+    /// ([`Tolerance`]).
     ///
     /// On a hung disk it ignores everybody ([`crate::hung_disk`]).
     pub(crate) fn ignores(&self, process: u32) -> bool {
@@ -258,7 +261,7 @@ impl Replica {
         }
         let metrics = self.metrics.borrow_watched();
         if metrics.current_term == heartbeat.term {
-            // A leader without a majority sends none.
+            // The heartbeat proves a quorum, because a leader without a majority sends none.
             *self.quorum_seen.lock() = Some(now);
         }
         let follows = metrics.running_state.is_ok()
@@ -277,7 +280,8 @@ impl Replica {
 
     /// If this replica leads, calls `send` with the process and heartbeat of every other member.
     pub(crate) fn heartbeats(&self, mut send: impl FnMut(u32, Heartbeat)) {
-        // It cannot hand over. Its partner must notice that the group commits nothing.
+        // With two voters, a leader on a hung disk cannot hand over. Stop its heartbeats, so that
+        // the other voter notices that the group commits nothing.
         if self.disk.is_hung() && self.is_one_of_two() {
             return;
         }
@@ -318,7 +322,8 @@ impl Replica {
                 .is_some_and(|at| now < at + self.tuning.lease())
     }
 
-    /// Whether a majority answers this leader. On a slow path the answers are too old for a lease.
+    /// Whether a majority has recently answered this leader. Unlike the lease, this uses arrival
+    /// times, so it also holds on a network path that is too slow for a lease.
     fn hears_majority(&self) -> bool {
         let metrics = self.metrics.borrow_watched();
         let term = metrics.current_term;
@@ -340,7 +345,7 @@ impl Replica {
         })
     }
 
-    /// Whether this replica needs another voter, and is needed itself.
+    /// Whether this replica is one of two voters, so that neither can commit without the other.
     fn is_one_of_two(&self) -> bool {
         let metrics = self.metrics.borrow_watched();
         let members = metrics.membership_config.membership();
@@ -370,7 +375,9 @@ impl Replica {
         metrics.state == ServerState::Leader && members.voter_ids().any(is_cut_off)
     }
 
-    /// Adds up heartbeat intervals, so that a pause of this process is not blamed on its partner.
+    /// Updates how long the group has waited for the other of two voters. It adds up heartbeat
+    /// intervals instead of reading the clock, so that a pause of this process is not blamed on the
+    /// other voter.
     fn count_stall(&self, now: Instant) {
         let lacks_quorum = self.quorum_seen.lock().is_none_or(|at| now > at + self.tuning.lease());
         let is_stalled = self.is_one_of_two()
@@ -399,7 +406,8 @@ impl Replica {
                 if self.disk.is_hung() {
                     self.hand_over();
                 }
-                // A core whose lease has run out falls silent, so a short pause would depose it.
+                // Renew early if ticks have been late. A core whose lease expires stops sending
+                // heartbeats, so a short pause of the process would depose it.
                 if tick.is_starved || self.wants_heartbeat() {
                     // If the core's queue is full, it is busy enough not to need a heartbeat.
                     let _ = poll_once::ready(self.raft.trigger().heartbeat());
@@ -459,8 +467,9 @@ impl Replica {
         configs.iter().all(has_majority).then_some((term, *best))
     }
 
-    /// Sends clients away from a hung disk, unless this replica still leads. Its core may be
-    /// waiting for the disk, and would then neither answer nor learn who leads.
+    /// Fails with `NotLeader` if the disk hangs, so that clients try another replica, unless this
+    /// one still holds the lease. Its core may be blocked on the disk, and would then neither
+    /// answer nor learn who leads.
     pub(crate) fn check_disk(&self) -> Result<(), RaftError> {
         if self.disk.is_hung() && !self.leads_surely(clock::now()) {
             return Err(RaftError::NotLeader(LeaderHint { process: 0, ..self.leader() }));
@@ -480,7 +489,8 @@ impl Replica {
         let mut voters: Vec<u64> =
             metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
         drop(metrics);
-        // A delivery renews the core's lease, so a later one would delay the election.
+        // Deliver deferred entries now. A delivery renews the core's lease, so a later one would
+        // delay the election.
         self.deliver_deferred();
         voters.sort_unstable();
         let count = voters.len() as u64;
@@ -510,8 +520,8 @@ impl Replica {
     /// Checks the read lease using the latest metrics, without involving the core or another task.
     /// The metrics may be stale, but the lease is current and proves that no other leader exists.
     ///
-    /// The lease must reach the time at which the read `began`. A leader that was elected later
-    /// has acknowledged nothing that the read must see.
+    /// The lease must cover the time at which the read `began`. That suffices because a leader that
+    /// was elected later has acknowledged nothing that the read must see.
     pub(crate) fn lease_read(&self, began: Instant) -> LeaseRead {
         if let Err(error) = self.check_disk() {
             return LeaseRead::Refused(error);
@@ -561,7 +571,8 @@ impl Replica {
             Ok(Err(_)) => return Err(RaftError::NoQuorum),
             Err(_) => return Err(RaftError::Stopped),
         }
-        // Our stricter clock decides. On a slow path the real replies come later than the core's.
+        // Also wait for our own lease, which is stricter than the core's. On a slow path, the real
+        // replies arrive later than those that we give the core on the followers' behalf.
         let deadline = clock::now() + timeout + self.slack();
         loop {
             match self.lease_read(began) {

@@ -1,7 +1,7 @@
 //! Asks a follower's state machine whether it has room for what the leader sends.
 //!
-//! Invariant: a request that leaves a gap in the log is not refused. It appends nothing, and a new
-//! leader needs its conflict to find out where the log ends.
+//! Invariant: a request that would leave a gap in the log is not refused for lack of space. It
+//! appends nothing, and a new leader needs the conflict reply to find out where the log ends.
 
 use crate::api::RoomCheck;
 use crate::types::AppendRequest;

@@ -151,8 +151,8 @@ impl Drop for InstallGuard {
     }
 }
 
-/// Takes a part of a leader's snapshot, and installs the snapshot after the last one. Replies with
-/// this replica's vote.
+/// Receives one part of a leader's snapshot, and installs the snapshot after the last part. Replies
+/// with this replica's vote.
 pub(crate) async fn receive(replica: Arc<Replica>, part: SnapshotPart, responder: Responder) {
     let head = part.head().clone();
     let known = replica.vote();
@@ -219,7 +219,8 @@ enum InstallError {
 }
 
 impl InstallError {
-    /// This also happens in a healthy cluster, whose MDS moves leaders.
+    /// Whether the install failed because its sender no longer leads. That also happens in a
+    /// healthy cluster, because the MDS moves leaders.
     fn is_change_of_leader(&self) -> bool {
         std::iter::successors(std::error::Error::source(self), |&cause| cause.source())
             .any(|cause| matches!(cause.downcast_ref(), Some(FetchError::Deposed)))
@@ -232,7 +233,8 @@ async fn install(
     snapshot: RaftSnapshot,
 ) -> Result<Bytes, InstallError> {
     let last = snapshot.applied.pos.map(log_id_at).ok_or(InstallError::Empty)?;
-    // It would replace committed entries. A former leader may be ahead of its core.
+    // Refuse a snapshot that would replace committed entries. Check the state machine too, because
+    // a former leader may have applied more than its core knows.
     let known = [replica.committed(), replica.machine.applied().await];
     if known.into_iter().flatten().any(|at| last > at && last.index <= at.index) {
         return Err(InstallError::Contradiction);
@@ -248,7 +250,8 @@ async fn install(
     let meta = SnapshotMeta { last_log_id: Some(last), last_membership: membership };
     let confirmed = Snapshot { meta, snapshot: SnapshotMarker };
     let _pending_vote = replica.authorized();
-    // Snapshots reach the core on a channel of their own and would overtake the delivery.
+    // Wait until the core has processed the deferred entries. Snapshots reach it on a separate
+    // channel, and would otherwise overtake them.
     replica.raft.with_raft_state(|_| ()).await.map_err(InstallError::Raft)?;
     let answer = replica.raft.install_full_snapshot(head.vote, confirmed).await;
     Ok(codec::encode_vote_only(&answer.map_err(InstallError::Raft)?.vote))

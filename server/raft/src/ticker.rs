@@ -12,8 +12,8 @@ use ogee_common::clock::{self, Instant};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Replicas are maintained on each tick for this long after the last entry. Deferred entries are
-/// due much sooner.
+/// Replicas get their periodic work on each tick for this long after the last entry. That is well
+/// beyond the time at which deferred entries are due.
 const MAINTAIN_FOR: Duration = Duration::from_millis(200);
 /// A process counts as starved for this long after it has missed half a heartbeat interval.
 const STARVED_FOR: Duration = Duration::from_secs(10);
@@ -52,7 +52,8 @@ impl Ticker {
         has_lost_peer: bool,
     ) {
         let now = clock::now();
-        // After this process stalls, the leader's heartbeats may still be unread in the sockets.
+        // Start no elections right after this process has stalled, because the leader's heartbeats
+        // may still be unread in the sockets.
         let has_stalled = now.saturating_duration_since(self.last) > self.tuning.heartbeat;
         if now > self.last + self.tuning.heartbeat / 2 {
             self.starved_until = now + STARVED_FOR;
@@ -62,7 +63,7 @@ impl Ticker {
             self.activity = activity;
             self.active_at = now;
         }
-        // Judged by the previous tick, so that one scan follows even a long stall.
+        // Compare with the previous tick's time, so that one scan still follows a long stall.
         if self.last < self.active_at + MAINTAIN_FOR {
             replicas.for_each(|replica| replica.maintain(now));
         }

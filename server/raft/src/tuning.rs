@@ -119,9 +119,10 @@ impl RaftTuning {
         Config {
             cluster_name: "ogee".into(),
             heartbeat_interval: ms(self.heartbeat),
-            // Half: the answer to one heartbeat must not suppress the next.
+            // Half the interval, so that the reply to one heartbeat does not suppress the next.
             heartbeat_min_interval: Some(ms(self.heartbeat / 2)),
-            // Without ticks this is only how long a vote or a transfer may take, so the most allowed.
+            // Without ticks, this only limits how long a vote or a transfer may take, so use the
+            // highest value that openraft allows.
             election_timeout_min: ms(self.election_max) - 1,
             election_timeout_max: ms(self.election_max),
             // Two leases give a connected majority time to elect another leader.

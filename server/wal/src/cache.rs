@@ -10,8 +10,8 @@ use std::collections::{HashMap, VecDeque};
 
 /// This many stale items in `order` are not worth a sweep.
 const SWEEP_MIN: usize = 1024;
-/// Entries that are applied and sent get one part in this many of the limit. Only a change of
-/// leader needs them; the rest of the limit is for followers that lag.
+/// Entries that are already applied and replicated may fill only `1 / CONSUMED_SHARE` of the cache,
+/// because only a change of leader needs them. The rest is for lagging followers.
 const CONSUMED_SHARE: usize = 32;
 
 #[derive(Default)]

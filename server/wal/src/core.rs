@@ -49,13 +49,13 @@ pub(super) struct Segment {
     pub(super) file: Arc<LogFile>,
     /// Live entries in it.
     pub(super) live: u64,
-    /// Bytes of bypassed data that its entries refer to beyond [`Tail::outside`]; 0 after a
-    /// restart.
+    /// Bytes of bypassed data that its entries refer to but [`Tail::outside`] does not count. It is
+    /// 0 after a restart.
     pub(super) excess: u64,
 }
 
-/// With plenty of space, a segment is full when it refers to this many times its size in bypassed
-/// data. Otherwise large writes mostly create segments that stay empty.
+/// When disk space is plentiful, this many bytes of bypassed data count as one byte of a segment's
+/// content. Otherwise large writes would create many segments that stay almost empty.
 const BYPASSED_PER_BYTE: u64 = 8;
 
 /// Whether the log accepts work.
@@ -125,7 +125,7 @@ pub(super) struct WalCore {
     /// The disk was full when the log last tried to grow.
     pub(super) no_space: bool,
     pub(super) has_plenty_of_space: bool,
-    /// No freed segment is kept, except as the next one.
+    /// If true, freed segments are deleted, except for one that becomes the next segment.
     pub(super) returns_spares: bool,
     /// See [`crate::Wal::set_budget`].
     pub(super) budget_bytes: Option<u64>,
@@ -340,7 +340,8 @@ impl WalCore {
         let half = tail.file.bytes() / 2;
         let segments = self.segments.len() as u64;
         let is_over = self.budget_bytes.is_some_and(|max| segments * tail.file.bytes() > max);
-        // Trimming never frees the tail.
+        // Over budget, stop counting bypassed data, so that it adds no more segments. With only the
+        // tail left that would not help, because trimming never frees the tail.
         if is_over && segments > 1 { tail.offset >= half } else { tail.covers(half) }
     }
 

@@ -290,9 +290,10 @@ impl Wal {
         Ok(())
     }
 
-    /// Lets large writes use fewer segments. The log is then trimmed in steps of eight segments'
-    /// worth, and later small writes may grow it. So it also keeps twice as many freed segments:
-    /// a new one must be filled with zeros first.
+    /// Tells the log whether disk space is plentiful. If so, each segment refers to eight times as
+    /// much bypassed data, so large writes use fewer segments. The log is then trimmed in larger
+    /// steps, and later small writes may grow it again. So it also keeps twice as many freed
+    /// segments, because a new one must first be filled with zeros.
     pub fn set_plenty_of_space(&self, has_plenty: bool) {
         let had = std::mem::replace(&mut self.shared().lock().has_plenty_of_space, has_plenty);
         if had && !has_plenty {
@@ -300,13 +301,15 @@ impl Wal {
         }
     }
 
-    /// Tells the log to how many bytes it is trimmed. Beyond them, data that bypasses it adds no
-    /// segment: large writes would outrun the trimming, and fill a small disk with empty files.
+    /// Tells the log the size to which its owner trims it, in bytes. Above that size, bypassed data
+    /// no longer starts new segments. Otherwise large writes would outrun the trimming, and fill a
+    /// small disk with almost empty files.
     pub fn set_budget(&self, bytes: u64) {
         self.shared().lock().budget_bytes = Some(bytes);
     }
 
-    /// Whether freed segments go back to the file system. The log always keeps its next segment.
+    /// Sets whether freed segments are deleted instead of being kept for reuse. The log always
+    /// keeps its next segment.
     pub fn set_returns_spares(&self, returns: bool) {
         if !std::mem::replace(&mut self.shared().lock().returns_spares, returns) && returns {
             self.shared().less_space.notify_one();
@@ -365,7 +368,8 @@ impl Wal {
         (last.term == term).then_some(last.index)
     }
 
-    /// Runs `done` once the group's entries up to `index` are durable: now, if they are.
+    /// Runs `done` once the group's entries up to `index` are durable, or at once if they already
+    /// are.
     pub fn when_durable(&self, group: u64, index: u64, done: Completion) -> Result<()> {
         if !self.shared().lock().is_durable(group, index) {
             return self.append(group, vec![], done);
@@ -498,10 +502,10 @@ impl Wal {
         core.waits_since.filter(|_| can_write).map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Gives an idle log an empty record of `group` to write, so that [`Wal::disk_wait`] shows
-    /// whether the disk works. On a full disk it spares the reserve.
+    /// Queues an empty record for `group` if the log is idle, so that [`Wal::disk_wait`] shows
+    /// whether the disk works. Does nothing on a full disk, to save the reserve.
     pub fn probe(&self, group: u64) {
-        // The owner hears of a failed log through `ended`.
+        // Ignore errors, because the owner learns of a failed log through `ended`.
         let _ = self.change(|core| {
             if core.waits_since.is_none() && !core.no_space && core.groups.contains_key(&group) {
                 core.append(group, vec![], &[], Box::new(drop))?;
@@ -532,7 +536,8 @@ fn room_bytes(core: &WalCore) -> u64 {
     tail + core.prepared_bytes + core.freed.iter().map(|(_, f)| f.bytes()).sum::<u64>()
 }
 
-/// An entry may take half a segment, which leaves room for the segment's head.
+/// The largest payload of an entry: at most half a segment, which leaves room for the segment's
+/// head.
 fn entry_bytes_max(segment_bytes: u64) -> usize {
     usize::try_from(segment_bytes / 2).unwrap_or(usize::MAX).min(WAL_ENTRY_BYTES_MAX)
 }

@@ -7,9 +7,10 @@ use std::time::Duration;
 /// Payload bytes of one log entry. Above the largest command of a copyset (1 MiB and its header)
 /// and of the MDS.
 pub const WAL_ENTRY_BYTES_MAX: usize = 4 << 20;
-/// Raft groups per log. Every segment starts with their states, 104 bytes each.
+/// The most Raft groups per log. Every segment starts with their states, which take 80 bytes each.
+/// The assertion below allows for 104.
 pub(crate) const WAL_GROUPS_MAX: usize = 4096;
-/// A log that was idle this long marks its end.
+/// After being idle for this long, the log writes an end marker.
 pub(crate) const WAL_MARK_AFTER: Duration = Duration::from_millis(200);
 const _: () = assert!(COPYSETS_PER_CHUNKSERVER_LIMIT as usize <= WAL_GROUPS_MAX);
 const _: () =

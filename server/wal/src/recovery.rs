@@ -13,8 +13,8 @@
 //!   successor's head reuses its sequence.
 //! - The log must reach its watermark: the last acknowledged batch, in a segment of the right size.
 //!   Otherwise a segment was truncated, deleted or partly lost, which no crash does.
-//! - A new log gets its watermark, then its identity, then segments. If one of them is there, all
-//!   earlier ones must be.
+//! - A new log creates its watermark, then its identity, then its segments. If one of these exists,
+//!   all earlier ones must exist too.
 //! - Each group's live entries must be contiguous.
 //!
 //! Recovered records count as durable, but a killed process may not have flushed them, so recovery
@@ -119,8 +119,9 @@ pub(super) fn recover(
     Ok(RecoveredWal { core, watermark, next_number, empty })
 }
 
-/// Compares the end of the recovered log with its watermark. Both are the sequence of a batch, and
-/// the number and size of its segment. After a power cut, only the last two are up to date.
+/// Fails if the recovered log ends before its watermark. Both values consist of a batch's sequence,
+/// and the number and size of its segment. After a power cut, the watermark's sequence may be
+/// stale, but its segment number and size are current.
 fn check_end(found: WatermarkValue, watermark: WatermarkValue) -> Result<()> {
     let [found_sequence, found_segment, found_bytes] = found;
     let [sequence, segment, bytes] = watermark;

@@ -8,11 +8,12 @@
 //!    v                       v closing                       v
 //!  ended: Closed          ended: Closed                   ended: the error, for ever (INV)
 //! ```
-//! Recovery must tell damage in the last records from a torn tail. So the writer raises the log's
-//! [`Watermark`] before it acknowledges a batch. It flushes the watermark only once per segment, so
-//! after a power cut its sequence may be stale. For that case, the writer adds an *end marker*, an
-//! empty batch, when the log closes or is idle for `WAL_MARK_AFTER`: everything before an intact
-//! batch was durable. An end marker need not be durable, and the next batch overwrites it.
+//! Recovery must distinguish corruption of the last records from a write torn by a crash. So the
+//! writer raises the log's [`Watermark`] before it acknowledges a batch. It flushes the watermark
+//! only once per segment, so after a power cut its sequence may be stale. For that case, the writer
+//! adds an *end marker*, an empty batch, when the log closes or has been idle for `WAL_MARK_AFTER`.
+//! An intact marker proves that everything before it was durable. The marker itself need not be
+//! durable, and the next batch overwrites it.
 //!
 //! Invariants: at most one write is in flight. A segment is written sequentially from its start,
 //! and only once its name is durable. However the task ends, it notifies all waiters. A full disk
@@ -54,7 +55,8 @@ pub(super) struct WalWriter {
     job: Option<JoinHandle<JobResult>>,
     /// When to retry after the disk was full.
     retry_at: Option<Instant>,
-    /// Freed segments wait for `retry_at` too.
+    /// The disk was too full to rename or remove a freed segment, so that also waits for
+    /// `retry_at`.
     is_reuse_paused: bool,
     /// When the last batch gets its end marker, if nothing follows it.
     end_marker_at: Option<Instant>,
@@ -297,7 +299,8 @@ impl WalWriter {
         let number = self.next_number;
         let options = self.options.clone();
         let bytes = options.segment_bytes;
-        // Trimming never frees the tail.
+        // Waiting for space makes sense only if there are older segments, because trimming never
+        // frees the tail.
         let can_be_trimmed = shared.lock().segments.len() > 1;
         self.job = Some(sim::spawn_blocking(move || {
             if freed.is_none() && can_be_trimmed && !segments.has_room(&options) {
@@ -308,7 +311,8 @@ impl WalWriter {
                 (Err(e), Some((old, file))) if segments.is_untouched(old, &e) => {
                     JobResult::Refused(old, file)
                 }
-                // After any other error in a reuse, it is unknown which name the file has.
+                // Retry only the creation of a new file. After any other failure to reuse a file,
+                // its name is unknown, so the log must stop.
                 (Err(e), _) if !reused && e.kind() == DiskErrorKind::NoSpace => JobResult::NoRoom,
                 (file, _) => JobResult::Prepared { file, reused },
             }

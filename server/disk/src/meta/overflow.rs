@@ -107,7 +107,8 @@ impl MetaStore for OverflowStore {
             }
         }
         queue.push_back(batch.clone());
-        // `Synced` only keeps the copy from storing the batch a second time.
+        // `Synced` keeps the in-memory copy from also retaining the batch in its list of deferred
+        // batches.
         self.newest().write(batch, Durability::Synced)
     }
 

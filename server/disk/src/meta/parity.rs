@@ -1,8 +1,9 @@
 //! Parity for RocksDB's table files, which never change once they are written.
 //!
-//! One bad block of a table hides every key in its range, and a bad index or footer hides the whole
-//! table. So `N.sst` gets a file `N.parity`, from which damaged sectors are computed again. Sector
-//! i belongs to stripe i mod the number of stripes, and each stripe survives one bad sector.
+//! One bad block of a table file makes every key in its range unreadable, and a bad index or footer
+//! does so for the whole file. So each `N.sst` gets a file `N.parity`, from which damaged sectors
+//! can be reconstructed. Sector i belongs to stripe i modulo the number of stripes, and each stripe
+//! tolerates one bad sector.
 //!
 //! Invariant: a sector is only ever replaced by bytes that match its recorded checksum.
 //! `docs/internals/index-damage.md` has the design and the byte table.
@@ -18,9 +19,9 @@ use std::path::{Path, PathBuf};
 
 const FORMAT: u8 = 1;
 const SECTOR: usize = ALIGN;
-/// Parity takes one sector for this many of a large table.
+/// A large table has one parity sector for this many data sectors.
 const STRIPE_SECTORS: usize = 32;
-/// So any 64 KiB in a row may be lost.
+/// With this many stripes, any 64 KiB of consecutive bytes can be reconstructed.
 const STRIPES_MIN: usize = 17;
 /// Bytes of one read.
 const READ_BYTES: usize = 64 * SECTOR;
@@ -42,7 +43,7 @@ impl Parity {
         (sectors / STRIPE_SECTORS).max(STRIPES_MIN).min(sectors)
     }
 
-    /// As many bytes of a sector's stripe as the sector has.
+    /// The parity of a sector's stripe, cut to the sector's length. The last sector may be short.
     fn stripe(&mut self, sector: usize) -> &mut [u8] {
         let start = sector % Self::stripe_count(self.table_bytes) * SECTOR;
         &mut self.stripes[start..][..SECTOR.min(self.table_bytes - sector * SECTOR)]
@@ -57,7 +58,8 @@ impl Parity {
         sums_rest.iter_mut().zip(rest).for_each(|(sum, byte)| *sum ^= byte);
     }
 
-    /// Reads through the page cache, which still has a new table as RocksDB wrote it.
+    /// Computes a table's parity. It reads through the page cache, which still holds a new table
+    /// exactly as RocksDB wrote it.
     fn of(table: &File) -> io::Result<Self> {
         let table_bytes = usize::try_from(table.metadata()?.len()).map_err(io::Error::other)?;
         let stripes = vec![0; Self::stripe_count(table_bytes) * SECTOR];
@@ -101,7 +103,7 @@ impl Parity {
         table: &Path,
         mut keep: impl FnMut(usize, &[u8]),
     ) -> io::Result<Vec<usize>> {
-        // In the page cache, one unreadable sector fails its neighbours too.
+        // Use direct IO, because in the page cache one unreadable sector also fails its neighbours.
         let direct = File::options().read(true).custom_flags(libc::O_DIRECT).open(table);
         let file = direct.or_else(|_| File::open(table))?;
         let mut buffer = AlignedBuf::with_capacity(READ_BYTES);
@@ -175,14 +177,15 @@ impl TableFiles {
         write().inspect_err(|_| drop(fs::remove_file(&temp)))
     }
 
-    /// Deletes the parity of all other tables than these.
+    /// Deletes the parity files of all tables that are not in `live`.
     pub(super) fn retain(&self, live: &BTreeSet<u64>) {
         for table in self.protected().difference(live) {
             let _ = fs::remove_file(self.path(*table, "parity"));
         }
     }
 
-    /// Gives exactly these tables parity. What fails, as on a full disk, is left to the next call.
+    /// Creates missing parity files for the `live` tables, and deletes all others. A failure, such
+    /// as a full disk, is retried by the next call.
     pub(super) fn protect(&self, live: &BTreeSet<u64>) {
         self.retain(live);
         for &table in live.difference(&self.protected()) {
@@ -201,8 +204,9 @@ impl TableFiles {
         })
     }
 
-    /// Repairs the sectors of a table that its parity can. Returns whether there were any. RocksDB
-    /// may have the old file open. Deletes damaged parity, so that it is made again.
+    /// Repairs as many sectors of a table as its parity allows, and returns whether it repaired
+    /// any. RocksDB may still have the old file open. A damaged parity file is deleted, so that it
+    /// is created again.
     pub(super) fn repair(&self, table: u64) -> bool {
         let Some(parity) = self.parity(table) else {
             let _ = fs::remove_file(self.path(table, "parity"));
@@ -230,7 +234,8 @@ impl TableFiles {
         sectors.retain(|sector| crc32c(parity.stripe(*sector)) == parity.crcs[*sector]);
         sectors.iter().for_each(|sector| keep(*sector, parity.stripe(*sector)));
         let repaired = sectors.len();
-        // A new file leaves the bad sectors behind, but needs room and every sector.
+        // Prefer a new file, which avoids the bad sectors. That needs free space and the content of
+        // every sector, so otherwise repair in place.
         if repaired < bad || self.replace(path, &content).is_err() {
             let file = File::options().write(true).open(path)?;
             for sector in sectors {

@@ -9,17 +9,17 @@
 //!
 //! # Reads
 //!
-//! Every table stays open, with its index and its filter in memory. So a read takes one small block
-//! from the disk, however large the store. In the block cache they would push each other out, and
-//! each read would load a whole index again.
+//! Every table file stays open, with its index and its filter in memory. So a read takes one small
+//! block from the disk, however large the store is. In the block cache, the indexes would evict
+//! each other, and each read would load a whole index again.
 //!
 //! # Recovery
 //!
-//! No recovery mode of RocksDB 11.8 gives that by itself. After a power cut, ext4 may show the
-//! unsynced end of a file as zeros, which begin in the middle of a record.
-//! `TolerateCorruptedTailRecords` refuses such a log. `PointInTime` takes it, but also drops synced
-//! batches after real damage. Both accept a log or manifest that was cut short, or seems so because
-//! the length of a record is damaged.
+//! No recovery mode of RocksDB 11.8 keeps the invariant above by itself. After a power cut, ext4
+//! may show the unsynced end of a file as zeros, which begin in the middle of a record.
+//! `TolerateCorruptedTailRecords` refuses such a log. `PointInTime` accepts it, but also drops
+//! synced batches after real damage. Both accept a log or manifest that was cut short, or seems so
+//! because the length of a record is damaged.
 //!
 //! So each sync is followed by a [`Watermark`]: the sequence number, and the number, length and
 //! checksum of the manifest. Recovery stops at the first bad record, and fails if that is before
@@ -28,14 +28,15 @@
 //!
 //! # A full disk
 //!
-//! RocksDB resumes by itself only after some of the places where it can run out of space. So the
-//! next write opens it again. While that fails, it stays open for reading.
+//! RocksDB recovers by itself from only some out-of-space errors. So the next write reopens the
+//! database. For as long as that fails, the database stays open for reading.
 //!
 //! # Damaged tables
 //!
-//! A thread gives each table file parity (`parity.rs`), and verifies the tables in turn. An
-//! operation that meets damage repairs the table, opens RocksDB again and is repeated. That also
-//! clears the error of a failed compaction. Only damage beyond repair gives `Corrupt`.
+//! A background thread creates parity for each table file (`parity.rs`), and verifies the files in
+//! turn. An operation that hits corruption repairs the file, reopens RocksDB and is retried.
+//! Reopening also clears the error of a failed compaction. Only corruption that cannot be repaired
+//! gives `Corrupt`.
 
 use super::parity::{TableFiles, table_named_in};
 use super::{
@@ -63,14 +64,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 const BLOCK_CACHE_BYTES: usize = 32 << 20;
-/// The same if it must hold the indexes and filters too: see [`open_with`].
+/// The size of the block cache when it must also hold the indexes and filters: see [`open_with`].
 const DAMAGED_BLOCK_CACHE_BYTES: usize = 256 << 20;
-/// A block ends with the record that fills this. Blocks are not aligned, so one of 4 KiB would
-/// take two or three pages from the device.
+/// RocksDB's block size; a block ends with the record that exceeds it. Blocks are not aligned, so
+/// reading one of 4 KiB would take two or three pages from the device.
 const BLOCK_BYTES: usize = 2 << 10;
 /// An index stores one whole key for this many blocks, and differences for the others.
 const INDEX_RESTART_BLOCKS: i32 = 16;
-/// A sync reads the whole manifest if that has changed.
+/// The manifest is kept small, because a sync reads all of it whenever it has changed.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// One write buffer, bytes (16 MiB); two exist while one is flushed.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
@@ -118,13 +119,14 @@ pub struct RocksStore {
     path: PathBuf,
     /// `None` if opening it again has failed.
     db: Arc<RwLock<Option<DB>>>,
-    /// Taken before `db`.
+    /// Lock order: take this before `db`.
     tables: Arc<Mutex<TableFiles>>,
     /// The thread that keeps the parity. It ends when the sender is dropped.
     parity_thread: Option<(mpsc::SyncSender<()>, JoinHandle<()>)>,
     /// How often `db` was opened again because of damage.
     repairs: AtomicU64,
-    /// By table; `None` for errors that name none.
+    /// The number of failed repairs of each table file. The key is `None` for errors that name no
+    /// file.
     futile_repairs: Mutex<BTreeMap<Option<u64>, u32>>,
     /// [`MetaCounters::no_space_errors`] when `db` was last opened for writing.
     repaired_errors: AtomicU64,
@@ -159,9 +161,11 @@ impl RocksStore {
         let options = options();
         match Watermark::read(path).map_err(|e| disk_error("open", e))? {
             None => begin_creation(path)?,
-            // A crash interrupted the creation. The files may be torn, and hold nothing of ours.
+            // A crash interrupted the creation. The files may be torn and hold no data yet, so
+            // start again.
             Some(CREATING) => DB::destroy(&options, path).map_err(|e| error("create", e))?,
-            // If an older copy was put over the store, new tables reuse the numbers of others.
+            // Delete stale parity files. If an older copy was restored over the store, new tables
+            // would reuse their numbers.
             Some(synced) => {
                 tables.retain(&live_tables(&check_recovery(&options, path, synced.into())?)?);
             }
@@ -211,7 +215,8 @@ impl RocksStore {
         Ok(Self::finish_rewrite(path)?)
     }
 
-    /// Ends a rewrite whose new store is complete, also after a crash.
+    /// Completes a rewrite whose new store is fully written. Also recovers from a crash during the
+    /// swap.
     pub(crate) fn finish_rewrite(path: &Path) -> Result<()> {
         let old = path.with_extension(OLD_STORE);
         if !old.exists() {
@@ -257,7 +262,7 @@ impl RocksStore {
         self.counters.no_space_errors.fetch_add(is_full.into(), Ordering::SeqCst);
     }
 
-    /// Runs `work`, and again after each repair of damage that it meets.
+    /// Runs `work`. If it hits corruption, repairs the store and runs it again.
     fn repairing<T>(&self, access: Access, mut work: impl FnMut() -> Result<T>) -> Result<T> {
         loop {
             let repairs = self.repairs.load(Ordering::SeqCst);
@@ -269,7 +274,8 @@ impl RocksStore {
         }
     }
 
-    /// Returns whether to repeat an operation, which began after `repairs` repairs.
+    /// Tries to repair `damage`, and returns whether to retry the operation. `repairs` is the
+    /// repair count from when the operation began.
     fn repair(&self, access: Access, damage: &StoreError, repairs: u64) -> Result<bool> {
         let tables = self.tables.lock();
         if self.repairs.load(Ordering::SeqCst) != repairs {
@@ -282,13 +288,15 @@ impl RocksStore {
             return Ok(false);
         }
         *futile += u32::from(!table.map_or_else(|| tables.repair_all(), |n| tables.repair(n)));
-        // Each start turns the log into a table, and a few of those begin a compaction, which fails
-        // at the damage. A read gains only if we or the thread have replaced a file.
+        // Reopen for a read only if a file was repaired, here or by the parity thread. Each
+        // reopening turns the log into a new table, and a few of those start a compaction, which
+        // would fail at the damage.
         if !tables.take_repaired() && access == Access::Read {
             return Ok(true);
         }
         let mut db = self.db.write();
-        // RocksDB would take a damaged manifest, and would create a folder that is gone.
+        // Check first, because RocksDB would accept a damaged manifest, and would recreate a
+        // missing folder.
         check_manifest(&self.path, *self.synced.lock())?;
         let opened = self.open_again(&tables, &mut db);
         self.repairs.fetch_add(1, Ordering::SeqCst);
@@ -312,8 +320,8 @@ impl RocksStore {
         let Err(mut error) = work(&db) else { return Ok(()) };
         self.count_if_full(&error);
         drop(db);
-        // Beside a write that finds the disk full, others fail without naming the cause. That
-        // write has been counted when we get the lock.
+        // When one write finds the disk full, concurrent writes fail with a generic IO error. Once
+        // we hold the exclusive lock, that write has been counted, so we can report the real cause.
         let _exclusive = self.db.write();
         if error.kind == StoreErrorKind::Io && self.no_space_errors() > repaired {
             error.kind = StoreErrorKind::NoSpace;
@@ -331,7 +339,8 @@ impl RocksStore {
         self.open_again(&tables, &mut slot)
     }
 
-    /// No applied batch may get lost. After `NoSpace` the database is open for reading.
+    /// Reopens the database, and fails if that has lost any applied batch. After `NoSpace` the
+    /// database is open for reading only.
     fn open_again(&self, tables: &TableFiles, slot: &mut Option<DB>) -> Result<()> {
         let applied = slot.take().ok_or_else(lost)?.latest_sequence_number();
         let mut options = options();
@@ -386,7 +395,7 @@ impl RocksStore {
 impl Drop for RocksStore {
     fn drop(&mut self) {
         let Some((stop, thread)) = self.parity_thread.take() else { return };
-        // No table may appear after the thread's last round.
+        // Stop compactions first, so that no new table appears after the parity thread's last pass.
         if let Ok(db) = self.db() {
             db.cancel_all_background_work(true);
         }
@@ -434,7 +443,8 @@ fn keep_parity(
     }
 }
 
-/// Runs `open`, and once more if a table was damaged. A bad footer gives errors of many kinds.
+/// Runs `open`, and retries once if repairing the tables changed anything. It also tries after
+/// `Io`, because a bad footer causes errors of many kinds.
 fn with_repaired<T>(tables: &TableFiles, open: impl Fn() -> Result<T>) -> Result<T> {
     open().or_else(|error| match error.kind {
         StoreErrorKind::Corrupt | StoreErrorKind::Io if tables.repair_all() => open(),
@@ -480,7 +490,7 @@ impl From<WatermarkValue> for SyncPoint {
     }
 }
 
-/// The file in which RocksDB logs which of its other files count.
+/// RocksDB's manifest: the log that records which files make up the database.
 struct Manifest {
     folder: PathBuf,
     file: File,
@@ -510,7 +520,8 @@ impl Manifest {
         Ok(content)
     }
 
-    /// Makes its bytes and its name durable, because RocksDB may only be about to do so.
+    /// Flushes the manifest and its directory entry, which RocksDB may not have done yet, and
+    /// returns the sync point for `sequence`.
     fn sync_point(&self, sequence: u64) -> Result<SyncPoint> {
         let flushed = self.file.sync_data().and_then(|()| File::open(&self.folder)?.sync_all());
         flushed.map_err(|e| manifest_error(&self.folder, e))?;
@@ -533,7 +544,8 @@ fn begin_creation(path: &Path) -> Result<()> {
     Watermark::create(path, CREATING).map(drop).map_err(|e| disk_error("create", e))
 }
 
-/// Fails unless the manifest has all that was synced. Returns it, and how many bytes that is.
+/// Fails unless the manifest still has everything that was synced. Returns the manifest and the
+/// length of its synced part.
 fn check_manifest(path: &Path, synced: SyncPoint) -> Result<(Manifest, usize)> {
     let manifest = Manifest::current(path)?;
     let is_newer = manifest.number > synced.manifest;
@@ -545,8 +557,8 @@ fn check_manifest(path: &Path, synced: SyncPoint) -> Result<(Manifest, usize)> {
     Ok((manifest, synced_bytes))
 }
 
-/// Fails unless recovery reaches the watermark. It tries read-only, because a real recovery would
-/// delete what follows the damage. Returns that trial.
+/// Fails unless recovery reaches the watermark. It opens the store read-only, because a real
+/// recovery would delete whatever follows the damage. Returns that read-only database.
 fn check_recovery(options: &Options, path: &Path, synced: SyncPoint) -> Result<DB> {
     let sequence = synced.sequence;
     let lost = |what: String| StoreError::new(StoreErrorKind::Corrupt, "open", what.into());
@@ -554,8 +566,8 @@ fn check_recovery(options: &Options, path: &Path, synced: SyncPoint) -> Result<D
     let content = manifest.read()?;
     let trial = match open_for_reading(options, path) {
         Err(e) if e.kind() == ErrorKind::Corruption && e.as_ref().contains("MANIFEST") => {
-            // RocksDB has no recovery mode for a manifest, but takes a last record that is too
-            // short. So cut off unsynced sectors of zeros.
+            // RocksDB has no recovery mode for a manifest, but it accepts a truncated last record.
+            // So cut off the unsynced sectors of zeros that a power cut may leave.
             let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
             let keep = used.next_multiple_of(512).clamp(synced_bytes, content.len());
             manifest.file.set_len(keep as u64).map_err(|e| manifest_error(path, e))?;
@@ -630,7 +642,8 @@ fn table_options(cache_bytes: usize) -> BlockBasedOptions {
 }
 
 fn options() -> Options {
-    // On a nearly full ext4, preallocation for one file takes all that the others need.
+    // Disable preallocation, because on a nearly full ext4 one file would take the space that the
+    // others need.
     let mut options = Options::default()
         .get_options_from_string("allow_fallocate=false")
         .expect("RocksDB has this option");
@@ -755,7 +768,8 @@ impl MetaStore for RocksStore {
     fn dump(&self, tables: &[Table], row: &mut RowSink<'_>) -> Result<()> {
         let repairs = self.repairs.load(Ordering::SeqCst);
         let dumped = self.dump_once(tables, row);
-        // The caller has seen some rows, so only it can begin again.
+        // Repair but do not retry, because the caller has already seen some rows and must start
+        // again itself.
         if let Some(damage) = dumped.as_ref().err().filter(|e| e.kind == StoreErrorKind::Corrupt) {
             self.repair(Access::Read, damage, repairs)?;
         }

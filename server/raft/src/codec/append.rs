@@ -23,7 +23,8 @@ use ogee_wal::is_large_entry;
 use openraft::EntryPayload;
 use smallvec::SmallVec;
 
-/// Entries of one AppendEntries frame: their headers (16 B each) stay below 128 KiB.
+/// The most entries in one AppendEntries frame, so that their headers (13 bytes each) stay below
+/// 128 KiB.
 const RAFT_APPEND_ENTRIES_MAX: usize = 8192;
 const _: () = assert!(RAFT_APPEND_ENTRIES_MAX * 16 <= 128 << 10);
 
@@ -111,8 +112,8 @@ struct FrameEntries {
 }
 
 impl FrameEntries {
-    /// An empty frame takes any entry: commands are bounded by RAFT_COMMAND_BYTES_MAX when they are
-    /// proposed.
+    /// Whether an entry of `bytes` fits into this frame. An empty frame accepts any entry, because
+    /// commands are limited to `RAFT_COMMAND_BYTES_MAX` when they are proposed.
     fn admits(&self, bytes: usize) -> bool {
         self.headers.is_empty()
             || (!is_large_entry(bytes)
@@ -205,7 +206,8 @@ pub(crate) fn decode_append(
     if offset != payload.len() {
         return Err(CodecError::Trailing(payload.len() - offset));
     }
-    // An older leader computes the frame's checksum from the data, even if that is damaged.
+    // Also verify the commands' own checksums. A leader of an older version computes the frame's
+    // checksum from the data, so it matches even if that data is corrupt.
     if entries.iter().any(|entry| carried_crc(0, entry, bypass).is_some())
         && entries.iter().fold(0, |before, entry| continue_crc(before, entry, bypass)) != crc
     {
@@ -240,7 +242,7 @@ pub(crate) fn encode_append_reply(reply: &AppendResponse) -> Bytes {
     out.freeze()
 }
 
-/// Decodes the answer to a frame that started at `prev`: without `prev` nothing can conflict.
+/// Decodes the reply to a frame that started at `prev`. A conflict is invalid if `prev` is `None`.
 pub(crate) fn decode_append_reply(bytes: &[u8], prev: Option<&LogId>) -> Result<AppendResponse> {
     whole(bytes, |r| match r.u8("append reply")? {
         0 => Ok(AppendResponse::Success),

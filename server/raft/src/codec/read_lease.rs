@@ -17,7 +17,8 @@ pub(crate) struct ReadLeaseRequest {
     pub(crate) is_urgent: bool,
 }
 
-/// A lease of `term` counts only once its holder has applied `index`. The greater floor wins.
+/// The minimum applied index for reads on a follower: a lease of `term` counts only once its holder
+/// has applied `index`. Floors are ordered by term and index, and the greatest applies.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ReadFloor {
     pub(crate) term: u64,
@@ -42,7 +43,7 @@ impl ReadLeaseRequest {
 }
 
 impl ReadFloor {
-    /// An index that nobody reaches. It ends all leases of its term.
+    /// An index that is never reached. As a floor, it revokes all leases of its term.
     pub(crate) const NEVER: u64 = u64::MAX;
 
     pub(crate) fn encode(self) -> Bytes {

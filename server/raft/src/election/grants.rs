@@ -102,8 +102,8 @@ impl LeaseGrants {
         sure
     }
 
-    /// Makes a leader keep its own part of the lease that began at `since`, even if it steps down.
-    /// A follower's read lease relies on that.
+    /// Makes the leader itself withhold its vote for the lease that began at `since`, even if it
+    /// steps down. A follower's read lease relies on that.
     pub(crate) fn withhold_vote(&self, since: Instant) {
         let mut inner = self.0.lock();
         inner.made = inner.made.max(Some(since));

@@ -87,7 +87,8 @@ impl LeaseClock {
         inner.contacts.get(&replica).filter(|_| inner.term == term).map(Instant::elapsed)
     }
 
-    /// The replicas whose last answer in `term` arrived less than `age` ago. That is no lease.
+    /// The replicas whose last reply in `term` arrived less than `age` ago. This uses arrival
+    /// times, so it must not be used as a lease.
     pub(crate) fn answering(&self, term: u64, age: std::time::Duration) -> Vec<u64> {
         let inner = self.0.lock();
         let recent =

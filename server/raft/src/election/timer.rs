@@ -82,8 +82,8 @@ impl ElectionTimer {
         }
     }
 
-    /// Records that the core starts its lease anew, as it does with each delivery. It would
-    /// silently ignore an election before that lease ends.
+    /// Records that the core has restarted its own lease, as it does for each delivery of deferred
+    /// entries. It would silently ignore an election request before that lease ends.
     pub(crate) fn core_renewed(&self) {
         self.inner.lock().heard = clock::now();
     }

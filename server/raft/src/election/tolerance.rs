@@ -1,8 +1,10 @@
-//! For how long a replica ignores members that it cannot reach (ADR 0026).
+//! Decides for how long a replica ignores requests from members that it cannot reach itself (ADR
+//! 0026).
 //!
-//! It hopes for a leader among the members that it does reach. Their replicas may not work, so it
-//! gives in if none emerges. A bad leader falls only if a majority ignores it *at the same time*.
-//! So the tolerance ends as soon as a majority of reachable members wants an election.
+//! The replica prefers a leader among the members that it can reach. Those may not be working, so
+//! if no leader emerges, it *tolerates* the unreachable members for a while. An unreachable leader
+//! is deposed only if a majority ignores it *at the same time*. So the tolerance ends as soon as a
+//! majority of reachable members asks for an election.
 //!
 //! This affects only liveness: to Raft, an ignored request is a lost one.
 
@@ -10,7 +12,8 @@ use ogee_common::clock::Instant;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Several elections fit into this time.
+/// How long to ignore unreachable members while there is no quorum. It allows for several
+/// elections.
 const IGNORE_WITHOUT_QUORUM: Duration = Duration::from_secs(6);
 const TOLERATE_FOR: Duration = Duration::from_secs(60);
 
@@ -26,7 +29,7 @@ pub(crate) enum Tolerance {
 }
 
 impl Tolerance {
-    /// Decides on a request of an unreachable member.
+    /// Whether to ignore a request from an unreachable member.
     pub(crate) fn ignores(&mut self, now: Instant, quorum_seen: Option<Instant>) -> bool {
         match *self {
             Self::Tolerating { until, .. } if now < until => {}
@@ -41,8 +44,9 @@ impl Tolerance {
         matches!(self, Self::Ignoring { .. })
     }
 
-    /// A reachable process asks for votes, so its replica works and has no leader. `suffice` tells
-    /// whether some processes form a majority with this replica.
+    /// Records that a reachable process has asked for votes, which shows that its replica works and
+    /// has no leader. `suffice` tells whether a set of processes forms a majority with this
+    /// replica.
     pub(crate) fn heard_candidate(
         &mut self,
         process: u32,

@@ -24,7 +24,8 @@ use tokio::sync::watch;
 
 /// Larger requests go through the core. They gain little, and would hold their memory longer.
 const REQUEST_BYTES_MAX: usize = 128 << 10;
-/// A core that lags this many entries is busy, and the leader must notice.
+/// If the core lags by this many entries, requests go through it, so that the leader feels the
+/// backpressure.
 const UNKNOWN_ENTRIES_MAX: usize = 1024;
 
 /// The entries that one replica has logged and its core has not seen.
@@ -94,7 +95,7 @@ impl DeferredAppends {
         }
     }
 
-    /// Delivers a batch that no later request has pushed on.
+    /// Delivers a batch that has been idle, because no later request has triggered its delivery.
     pub(crate) fn tick(&self, now: Instant) {
         if !sim::injected(InjectedBug::StaleVote) {
             self.queue(self.state.lock().on_tick(now));

@@ -64,7 +64,8 @@ impl SteadyFollower {
         may_defer: impl FnOnce(&AppendRequest) -> bool,
     ) -> Result<FollowerActions, BrokenInvariant> {
         let term = request.vote.leader_id.term;
-        // If so, nothing in the core's queue can extend or truncate the log.
+        // If the request continues the previous one, nothing in the core's queue can extend or
+        // truncate the log.
         let continues = self.newest == (term, request.prev_log_id);
         self.newest = self.newest.max((term, last_of(&request)));
         if !(continues && may_defer(&request)) {
@@ -96,7 +97,7 @@ impl SteadyFollower {
         self.take_if(|_| true)
     }
 
-    /// Time has passed. Returns a batch to deliver, if no later request has pushed it on.
+    /// Returns the batch for delivery if it has not grown for `BATCH_IDLE`.
     pub(crate) fn on_tick(&mut self, now: Instant) -> Option<AppendRequest> {
         self.take_if(|batch| now >= batch.grown + BATCH_IDLE)
     }

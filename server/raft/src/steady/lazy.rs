@@ -19,14 +19,14 @@ pub(crate) const BATCH_INTERVAL: Duration = Duration::from_millis(40);
 /// A batch interval ends at this many entries or bytes, because larger batches save little more.
 const BATCH_ENTRIES: usize = 32;
 const BATCH_BYTES: usize = 128 << 10;
-/// A proposal is late after this time plus twice the usual one.
+/// A proposal counts as late after this time plus twice the average latency.
 const LATE_AFTER: Duration = Duration::from_millis(1);
 
 /// No follower is lazy if proposals usually take longer. Under such load entries travel in batches
 /// anyway, and on slow disks the faster of two followers is worth more than the CPU time.
 const USUAL_MAX: Duration = Duration::from_millis(2);
 
-/// Whether so much is worth sending at once.
+/// Whether this many entries or bytes fill a batch, and so should be sent without delay.
 pub(crate) const fn fills_batch(entries: usize, bytes: usize) -> bool {
     entries >= BATCH_ENTRIES || bytes >= BATCH_BYTES
 }
@@ -43,12 +43,13 @@ struct IntervalState {
     in_step_until: Option<Instant>,
 }
 
-/// Ends the intervals of one leader early.
+/// The batch intervals of one leader. It can end an interval early.
 #[derive(Debug, Default)]
 pub(crate) struct LazyReplication(Mutex<IntervalState>);
 
 impl LazyReplication {
-    /// Starts to wait. Returns the number for [`Self::poll_ended`].
+    /// Registers that a follower starts to wait. Returns the interval's number for
+    /// [`Self::poll_ended`].
     pub(crate) fn join(&self) -> u64 {
         let mut state = self.0.lock();
         state.entries = 0;

@@ -35,9 +35,9 @@ pub(crate) enum LeaderEvent<'a, C> {
     },
     /// The core has refused to reserve slots.
     Refused(RaftError),
-    /// Unused slots must become blank entries, so that the log is as long as the core trusts.
+    /// Unused slots must become blank entries, so that the log is as long as the core assumes.
     Close,
-    /// Like `Close`, and the core must hear at once of acknowledgements for all entries so far.
+    /// Like `Close`, and acknowledgements of all entries so far must reach the core without delay.
     SyncCore,
     /// Some data of the last `Append` bypasses the log. No other event may come in between.
     Bypassed(Range<u64>),
@@ -163,7 +163,8 @@ impl<C> SteadyLeader<C> {
                 let is_pending = self.bypassed.end > self.applied + 1;
                 let start = if is_pending { self.bypassed.start } else { batch.start };
                 self.bypassed = start..batch.end;
-                // The core commits this batch, and it waits for the whole reservation.
+                // Only the core may commit this batch, and it waits for the whole reservation to be
+                // flushed. So fill the remaining slots now.
                 self.fill(Unused::Blank);
             }
             LeaderEvent::Flushed { replica, term, index } if self.term == Some(term) => {
@@ -209,7 +210,8 @@ impl<C> SteadyLeader<C> {
         check(slots.start > self.last_filled(), "a slot is reserved once")?;
         check(self.term.is_none_or(|known| known == term), "the core votes before a new term")?;
         self.term = Some(term);
-        // If the core has to commit them, it must not wait for later proposals.
+        // Keep unused slots open only if the fast path can commit them. Otherwise the core commits
+        // them, and it must not have to wait for later proposals.
         let may_wait = self.is_own_up_to(slots.start - 1) && !self.is_stopped;
         self.open = slots;
         self.fill(if may_wait { Unused::Keep } else { Unused::Blank });
@@ -336,7 +338,8 @@ impl<C> SteadyLeader<C> {
         (!self.is_stopped).then(|| entries.collect())
     }
 
-    /// Whether the core need not hear soon that a follower has flushed `indexes` in `term`.
+    /// Whether the fast path commits `indexes` of `term` by itself, so that a follower's
+    /// acknowledgement of them need not reach the core soon.
     pub(crate) fn commits_alone(&self, term: Term, indexes: &RangeInclusive<u64>) -> bool {
         self.term == Some(term)
             && self.is_own_up_to(*indexes.end())

@@ -44,7 +44,7 @@ struct ProposalState {
 }
 
 impl ProposalState {
-    /// Fails if the log may be shorter than the core trusts.
+    /// Fails if the log may be shorter than the core assumes.
     fn health(&self) -> io::Result<()> {
         self.failure.clone().map_or(Ok(()), |failure| Err(io::Error::other(failure)))
     }
@@ -181,7 +181,7 @@ impl Proposals {
             let observer: Arc<dyn ApplyObserver> = self.clone();
             match machine.apply(entries, Some(observer)).await {
                 Ok(_) => {}
-                // The core has met the cause, and stops the replica.
+                // The core has already hit the original error, and stops the replica.
                 Err(MachineFault::Broken) => return None,
                 Err(fault) => return Some(FailureCause::Machine(Arc::new(fault))),
             }
@@ -243,7 +243,8 @@ impl Proposals {
         self.step(&mut self.state.lock(), LeaderEvent::Refused(error));
     }
 
-    /// Fills all slots, so that the log is as long as the core trusts. Fails if it is not.
+    /// Fills all open slots, so that the log is as long as the core assumes. Fails if that could
+    /// not be done.
     pub(crate) fn close(self: &Arc<Self>) -> io::Result<()> {
         let mut state = self.state.lock();
         self.step(&mut state, LeaderEvent::Close);
@@ -303,8 +304,9 @@ impl ApplyObserver for Proposals {
     }
 }
 
-/// How many more slots will probably be used within half their life, after `recent` small commands
-/// in `elapsed`. The number grows gradually, so that a burst wastes few.
+/// How many spare slots to reserve: as many as will probably be used within half a reservation's
+/// life, given `recent` small commands in `elapsed`. The number grows gradually, so that a burst
+/// wastes few.
 fn spare_slots(recent: u32, elapsed: Duration) -> u32 {
     let expected = (RESERVATION_LIFE / 2 * recent).as_micros() / elapsed.as_micros().max(1);
     u32::try_from(expected).unwrap_or(u32::MAX).min(recent.saturating_mul(2)).min(SPARE_SLOTS_MAX)

@@ -18,8 +18,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// What all replicas of a process write at a time. A slow disk must complete something every two
-/// seconds, or it counts as hung ([`crate::hung_disk`]).
+/// The most bytes that all replicas of a process write at a time. It is limited because a slow disk
+/// must complete something every two seconds, or it counts as hung ([`crate::hung_disk`]).
 const WRITING_BYTES_MAX: usize = 16 << 20;
 /// A replica's batches start small, and double until one is slow.
 const BATCH_BYTES_MIN: usize = 1 << 20;

@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// A member at most this many entries behind receives them before they are overwritten.
+/// A member that is at most this many entries behind counts as caught up, because it receives
+/// entries before their data is overwritten.
 const CLOSE_ENTRIES: u64 = 64;
 /// A member that is silent this long needs a snapshot anyway, so nothing is kept for it.
 const AWAY: Duration = Duration::from_secs(10);
@@ -63,8 +64,8 @@ impl CatchUp {
         installed.insert(target, (term, index));
     }
 
-    /// Leaves out the entries that `target` has from a snapshot. openraft assumes that it has sent
-    /// its last checkpoint, which may be much older.
+    /// Removes the entries that `target` already has from a snapshot. openraft assumes that the
+    /// snapshot was its last checkpoint, which may be much older.
     pub(crate) fn without_installed(
         &self,
         target: u64,

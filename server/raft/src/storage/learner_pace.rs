@@ -1,8 +1,10 @@
 //! [`LearnerPace`] slows the writers of a sole voter, so that its learner can catch up.
 //!
-//! A sole voter commits at the speed of its own disk. A learner behind a slower link or disk would
-//! never get its vote. So in the last part of a catch-up, writers get one byte for every two that
-//! the learner receives. Invariant: this only delays replies, and each for a bounded time.
+//! A sole voter commits at the speed of its own disk, so a learner behind a slower link or disk
+//! would never catch up and become a voter. In the last part of a catch-up, writers may therefore
+//! write only one byte for every two that the learner receives.
+//!
+//! Invariant: this only delays replies, each for a bounded time.
 
 use ogee_common::clock::{self, Instant};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -13,13 +15,14 @@ use tokio::sync::watch;
 const BURST_BYTES: u64 = 256 << 10;
 /// The longest delay of a reply.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// Nobody waits for a learner that has received nothing for this long. Its disk may be full.
+/// Writers do not wait for a learner that has received nothing for this long, because its disk may
+/// be full.
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 struct Account {
     written_bytes: u64,
-    /// The part of them that the learner has made up for.
+    /// The part of `written_bytes` that the learner's progress has paid for.
     covered_bytes: u64,
     /// The learner has the log up to here.
     matching: u64,
@@ -66,7 +69,8 @@ impl LearnerPace {
         }
     }
 
-    /// Another replica has fetched state. A first install ends by itself, and gives way to writers.
+    /// Records that another replica has fetched `bytes` of state. Writers wait only in the last
+    /// part of a catch-up, because the first install finishes without that and yields to them.
     pub(crate) fn note_fetch(&self, bytes: usize, is_last_part: bool) {
         if self.is_on() {
             self.account.send_modify(|account| account.receive(bytes, is_last_part));
@@ -85,7 +89,8 @@ impl LearnerPace {
         let mut changes = self.account.subscribe();
         let turn = changes.wait_for(|it| is_covered(it) || it.matching >= index || !it.is_moving());
         drop(tokio::time::timeout(WAIT_MAX, turn).await);
-        // Later writers do not pay for this one.
+        // If the wait ended early, write off the remaining debt, so that later writers are not
+        // delayed for it.
         self.account.send_if_modified(|account| {
             let is_forgiven = !is_covered(account);
             if is_forgiven {

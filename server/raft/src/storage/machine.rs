@@ -36,7 +36,8 @@ use tokio::sync::{Mutex, watch};
 
 type Call<'a, T> = BoxFuture<'a, Result<T, StateMachineError>>;
 
-/// Hears how far the state machine has come, under its lock and so in order.
+/// Is told how far the state machine has applied. Calls are made under the machine's lock, and so
+/// are in order.
 pub(crate) trait ApplyObserver: Send + Sync {
     /// It has reached `index`, where `membership` is in force. `replies` are those of the last
     /// batch.
@@ -319,7 +320,8 @@ impl SharedMachine {
         self.inner.lock().await.machine.ahead().map(log_id_at)
     }
 
-    /// Durably gives up the entries that are missing up to `target`. Raft must not run yet.
+    /// Durably advances the state machine to `target`, and abandons the missing entries before it.
+    /// Call this only before Raft starts.
     pub(crate) async fn skip_to(&self, target: LogId) -> Result<(), MachineFault> {
         let mut inner = self.inner.lock().await;
         inner

@@ -16,7 +16,7 @@ use openraft::{EntryPayload, RaftLogReader as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-/// More elections than a replica can have missed.
+/// The increase of the term: more than the number of elections that a replica can have missed.
 const TERM_LEAP: u64 = 1 << 20;
 
 /// How a replica continues from its log.
@@ -26,13 +26,14 @@ pub enum Restart {
     Normal,
     /// In a much higher term. This is always safe.
     HigherTerm,
-    /// In a much higher term, as the only member. Its whole log is committed, and entries that it
-    /// lacks are lost. The replica must have a new id, or the old members could overrule it.
+    /// In a much higher term, as the only member. Its whole log becomes committed, and entries that
+    /// it lacks are lost. The replica must have a new id, or the old members could overrule it.
     Alone,
 }
 
-/// An install may have left data that is newer than the log. A replica that continues alone then
-/// applies the log that it has, and skips the rest. No later entry gets the index of a lost one.
+/// A Raft snapshot install may have left data that is newer than the log. A replica that continues
+/// alone then applies the log that it has, and skips to the position of that data, so that no new
+/// entry reuses the index of a lost one.
 async fn skip_missing_entries(log: &mut LogStore, machine: &SharedMachine) -> io::Result<()> {
     let ahead = machine.ahead().await;
     let Some(target) = ahead.filter(|at| !log.wal().holds(log.group(), point(at))) else {
@@ -69,7 +70,8 @@ pub(crate) fn prepare<'a>(
         let last = logged.into_iter().chain(applied).max_by_key(|id| id.index);
         let voted = log.read_vote().await?.map_or(0, |vote| vote.leader_id.term);
         let known = voted.max(last.map_or(0, |id| id.leader_id.term));
-        // The same copy of a disk may be restored twice. Only the clock tells the two times apart.
+        // Also derive the term from the clock. The same copy of a disk may be restored twice, and
+        // the second restart must get a higher term than the first.
         let term = (known + TERM_LEAP).max(clock::unix_ms() * 1000);
         log.save_vote(&Vote::new(term + 1, replica.0)).await?;
         if restart == Restart::HigherTerm {

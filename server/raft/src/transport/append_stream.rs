@@ -37,7 +37,8 @@ use std::time::Duration;
 const RAFT_PIPELINE_FRAMES_MAX: usize = 16;
 /// Entry payload bytes in flight to one follower of one group. One frame may exceed the limit.
 const RAFT_PIPELINE_BYTES_MAX: usize = 16 << 20;
-/// The same for the learner of a sole voter. Groups that need that peer again share the connection.
+/// The limit for the learner of a sole voter. It is lower because the connection is shared with
+/// groups that already need that peer for their commits again.
 const LEARNER_PIPELINE_BYTES_MAX: usize = 1 << 20;
 
 /// How long a commit update waits for entries to piggyback on. Under light load this saves one
@@ -254,7 +255,8 @@ where
         Ok(reply.into_stream_result(done.frame.prev, done.frame.last))
     }
 
-    /// Ready when a late frame holds up a purge. openraft purges nothing that a stream may need.
+    /// Ready when an overdue frame blocks a purge. The stream must then fail, because openraft
+    /// purges nothing that a stream may still need.
     fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let Some(first) = self.in_flight.front() else { return Poll::Pending };

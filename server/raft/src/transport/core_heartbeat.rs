@@ -18,7 +18,8 @@ use std::time::Duration;
 
 /// How long the core waits for the real answer.
 const LATE_AFTER: Duration = Duration::from_millis(50);
-/// A leader that hears nobody, but is heard, keeps its group waiting for at most this much longer.
+/// Upper limit of the extra time for slow paths. It bounds how long a leader that can send but not
+/// receive keeps its group waiting.
 const SLACK_MAX: Duration = Duration::from_secs(2);
 
 type Answer = Result<StreamAppendResult<TypeConfig>, RpcError>;
@@ -27,13 +28,15 @@ pub(super) async fn answer(peer: &mut PeerClient, request: AppendRequest) -> Ans
     let PeerClient { net, target, process, late_heartbeat, .. } = peer;
     let term = request.vote.leader_id.term;
     let accepted = Ok(Ok(request.prev_log_id));
-    // Any other answer was about an earlier position.
+    // Of a late reply, only a higher vote still matters. Any other reply was about an earlier
+    // position.
     if let Some(Ok(deposed @ Ok(Err(StreamAppendError::HigherVote(_))))) =
         late_heartbeat.try_join_next()
     {
         return deposed;
     }
-    // A recent coalesced heartbeat may have said it all.
+    // Answer locally if the follower has recently accepted a coalesced heartbeat with this commit
+    // index.
     let committed = request.leader_commit.map_or(0, |id| id.index);
     let since = clock::now().checked_sub(net.fresh);
     if since.is_some_and(|since| net.lease.knows(term, *target, since, committed)) {

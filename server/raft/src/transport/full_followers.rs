@@ -7,7 +7,8 @@
 //!
 //! Invariant: both decisions come from [`FullFollowers::needs`], so a follower is only asked to use
 //! its reserve by a leader that has stopped accepting new data. A report stays in force while its
-//! follower is silent, because otherwise each restart would cost another part of the reserve.
+//! follower is silent, because otherwise each restart of the follower would cost another part of
+//! the reserve.
 
 use crate::election::lease::LeaseClock;
 use crate::types::{CoreMetrics, TypeConfig, matching};
@@ -102,7 +103,8 @@ impl FullFollowers {
             [lag, self.lease.silence(*term, id)].iter().all(|it| it.is_some_and(|it| it < LAG_MAX))
         };
         let is_needed = |follower: u64, voters: &BTreeSet<u64>| {
-            // A full follower that is current needs less of its reserve than one that is behind.
+            // Another full follower is no substitute for one that is up to date, because an
+            // up-to-date follower needs less of its reserve than one that is behind.
             let stands_in = |id: u64| {
                 id == metrics.id
                     || (is_current(id) && !(full.contains(&id) && is_current(follower)))

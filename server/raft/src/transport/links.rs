@@ -176,7 +176,8 @@ impl Links {
                 let mut state = peer.state.lock();
                 match &*state {
                     PeerState::Up(link) if !link.is_closed() => return Ok(link.clone()),
-                    // Its watcher is about to notice.
+                    // The link has closed, and the task that watches it is about to mark the lane
+                    // as down.
                     PeerState::Up(_) => return Err(PeerDown::Unreachable(process)),
                     PeerState::Down { .. } if waited => return Err(PeerDown::Unreachable(process)),
                     PeerState::Down { retry_at: Some(at), .. } if clock::now() < *at => {

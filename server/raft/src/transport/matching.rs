@@ -1,8 +1,10 @@
 //! Finds out what a follower has, without sending it data.
 //!
-//! openraft searches for the end of a follower's log with whole requests, megabytes at each step.
-//! After a lost connection it also repeats entries that have arrived. So a stream whose first
-//! request is large asks first. Invariant: a question is an ordinary AppendEntries without entries.
+//! openraft searches for the end of a follower's log with whole requests, which costs megabytes at
+//! each step. After a lost connection it also resends entries that have already arrived. So a
+//! stream whose first request is large first probes what the follower has.
+//!
+//! Invariant: a probe is an ordinary AppendEntries without entries.
 
 use crate::codec;
 use crate::transport::links::Lane;
@@ -13,7 +15,7 @@ use ogee_proto::data::Opcode;
 use openraft::EntryPayload;
 use smallvec::SmallVec;
 
-/// One question is asked for this many bytes of entries.
+/// One probe is sent for this many bytes of entries.
 const STEP_BYTES: usize = 128 << 10;
 
 /// Asks the follower whether it has an entry. `None` after an error or a timeout.

@@ -32,7 +32,7 @@ use std::future::ready;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// How long a snapshot waits at most for the whole log to be applied.
+/// The longest time for which sending a snapshot waits for the current log to be applied.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Replicas that are silent this long are not expected to help commit entries.
 const SILENT: Duration = Duration::from_secs(1);
@@ -94,13 +94,15 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 return Ok(stream::once(core_heartbeat::answer(self, first)).boxed());
             }
             if self.is_refusing.load(Ordering::Relaxed) {
-                // Entries that are sent in vain must not fill a slow link.
+                // The follower refused the last entries. Pause, so that resending them in vain does
+                // not saturate a slow link.
                 tokio::time::sleep(self.net.links.slack(self.process).min(NO_ROOM_PAUSE)).await;
             }
             let link = self.acquire(Lane::Log).await?;
             let mut first = self.without_installed(first);
             if !matching::skip_known(self, &mut first).await {
-                // This gets the conflict, which ends the stream.
+                // The follower lacks `prev`. Send the request without entries to get the conflict
+                // reply, which ends the stream.
                 first.entries.clear();
                 return Ok(AppendStream::new(self, link, first, stream::empty()).boxed());
             }
@@ -109,7 +111,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     }
 
     async fn vote(&mut self, rpc: VoteRequest, _option: RPCOption) -> Result<VoteResponse> {
-        // Start to connect: a winner needs this lane at once.
+        // Start connecting the log lane now, because the winner of the election needs it at once.
         let _ = self.acquire(Lane::Log).now_or_never();
         let frame = self.ask(Lane::Control, Opcode::RaftVote, codec::encode_vote(&rpc)).await?;
         decoded(codec::decode_vote_reply(frame.op_header()))
@@ -178,8 +180,9 @@ impl PeerClient {
         }
     }
 
-    /// Brings the follower to where the log can take over. Nothing is kept for a first install that
-    /// may take hours. The follower keeps up during it, so the second one is short.
+    /// Sends snapshots until the follower can continue from the log. If installs are incremental,
+    /// the log keeps nothing extra during the first one, which may take hours. The follower tracks
+    /// new writes during that install, so the second one is short.
     async fn catch_up(
         &self,
         vote: Vote,
