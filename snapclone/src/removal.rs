@@ -1,9 +1,12 @@
 //! Removes a backup, and finds those that a new backup has made expire.
 //!
-//! A backup is removed when its index is deleted, so keys that may not delete cannot remove one.
-//! Invariant: the index is first copied to `removed/`. A run or a lazy restore may have found the
-//! backup a moment before. Both announce themselves before they look, so a collection sees them,
-//! and learns from the copy which blocks they need. While the index exists, the copy means nothing.
+//! A backup is removed when its index is deleted, so access keys that may not delete cannot remove
+//! one.
+//!
+//! Invariant: the index is first copied to `removed/`, because a run or a lazy restore may have
+//! found the backup a moment before. Both announce themselves (by a run record or a pin) before
+//! they look for the backup. A collection therefore sees them, and learns from the copy which
+//! blocks they need. While the index exists, the copy is ignored.
 
 use crate::catalog::{Linked, PAGE_KEYS, Scope, Start, children_folder};
 use crate::error::{RepoError, RepoErrorKind, Result};
@@ -24,9 +27,11 @@ use std::error::Error;
 
 /// Bytes of a stored index.
 pub(crate) const INDEX_OBJECT_MAX: usize = BACKUP_INDEX_BYTES_MAX + BACKUP_OBJECT_OVERHEAD;
-/// Backups of a volume that one new backup removes. The next ones, or a prune, remove the rest.
+/// Maximum number of a volume's backups that one new backup removes. Later backups, or a prune,
+/// remove the rest.
 const DISPLACED_MAX: usize = 8;
-/// The newest backups of a volume whose indexes are read before they displace others.
+/// How many of a volume's newest backups are verified, by reading their indexes, before they
+/// displace older ones.
 const CONFIRMED_MAX: usize = 8;
 
 impl Repository {
@@ -39,13 +44,14 @@ impl Repository {
         Box::pin(async move {
             let index = match self.published(id).await {
                 Ok(IndexSlot::Index(index)) => Some(index),
-                // A tombstone stays forever, or its run could still publish.
+                // Never delete a tombstone, because its abandoned run could then still publish.
                 Ok(IndexSlot::GivenUp | IndexSlot::Gone) => return Err(no_such("remove", id)),
                 Err(e) if e.kind == RepoErrorKind::Corrupt => None,
                 Err(e) => return Err(e),
             };
             if let Some(index) = &index {
-                // Without its index, a record would look like that of an open run.
+                // Delete the run's record first. Without the index, it would look like the record
+                // of an open run.
                 self.backend.delete(&index.key().record()).await?;
             }
             self.copy_index(id, index.as_deref()).await?;
@@ -143,8 +149,8 @@ impl Repository {
         decode_index(&self.codec, &index_key(id), &copy, BACKUP_INDEX_BYTES_MAX)
     }
 
-    /// Like [`Repository::backup`], for a backup that a volume depends on. That stays readable even
-    /// if it was removed while the volume was made.
+    /// Like [`Repository::backup`], for a backup that a volume depends on. Falls back to the
+    /// index's copy, because the backup may have been removed while the volume was being created.
     pub async fn backing_index(&self, id: BackupId) -> Result<Index> {
         match self.index(id).await? {
             Some(index) => Ok(index),
@@ -153,7 +159,8 @@ impl Repository {
     }
 
     /// Fails with [`RepoErrorKind::NotFound`] if the backup is removed. Call this after creating a
-    /// volume on it and after [`Repository::pin`]. Then its blocks stay as long as the pin.
+    /// volume on the backup and after [`Repository::pin`]. If it succeeds, the backup's blocks stay
+    /// as long as the pin does.
     pub async fn refuse_removed(&self, id: BackupId) -> Result<()> {
         let why = "the backup was removed meanwhile";
         let removed = || RepoError::new(RepoErrorKind::NotFound, "depend on", id.to_string(), why);
@@ -168,8 +175,9 @@ impl Repository {
     /// Finds backups that have expired by the rules of `new`, the backups that a policy has just
     /// made of one volume or one group. The number of requests per volume is bounded.
     ///
-    /// This trusts the catalog. It is meant for the keys that wrote it. If those could not even
-    /// delete the record of their run, it finds nothing, in one request.
+    /// This trusts the catalog, so it is meant to run with the same keys that wrote the catalog. If
+    /// the record of a run still exists, those keys may not delete, and this returns nothing after
+    /// one request.
     pub fn displaced_by<'a>(&'a self, new: &'a [Index]) -> BoxFuture<'a, Result<Vec<BackupKey>>> {
         Box::pin(async move {
             let mut group = Vec::new();
@@ -189,7 +197,7 @@ impl Repository {
             let mut displaced = Vec::new();
             for series in &group {
                 for key in series.expired(&group).into_iter().take(DISPLACED_MAX) {
-                    // A link may name a backup that is not what the link says.
+                    // Check the link against the index, because a link may misdescribe its backup.
                     let is_true = !matches!(self.follow(&key).await?, Linked::Nothing);
                     if is_true && !self.is_parent(key.id).await? {
                         displaced.push(key);
@@ -217,11 +225,12 @@ fn no_such(verb: &'static str, id: BackupId) -> RepoError {
 /// The latest backups that one policy made of one volume.
 struct Series<'a> {
     newest: &'a Index,
-    /// Newest first. Those dated after `newest` are left out: a clock was wrong.
+    /// Newest first. Backups dated after `newest` are left out, because a clock must have been
+    /// wrong.
     keys: Vec<BackupKey>,
-    /// Those of groups, by their consistency point.
+    /// The backups that belong to a group, by their consistency point.
     points: HashMap<u64, BackupId>,
-    /// Those that are damaged or gone.
+    /// The backups that are damaged or gone, and so must not displace older ones.
     unfit: HashSet<BackupId>,
 }
 
@@ -248,7 +257,8 @@ impl<'a> Series<'a> {
         Ok(())
     }
 
-    /// Whether its backup of a consistency point counts; `None` if it has none.
+    /// Whether this series' backup of a consistency point counts towards retention; `None` if it
+    /// has no such backup.
     fn counts_at(&self, point: u64) -> Option<bool> {
         self.points.get(&point).map(|id| !self.unfit.contains(id))
     }

@@ -1,8 +1,8 @@
 //! Retention rules: which of a volume's backups or snapshots stay, judged by their times. No IO.
 //!
-//! Invariants: removing expired ones does not change the kept set, so an interrupted pass can be
-//! repeated. The newest always stays. Neither a higher count nor a backup that stops counting ever
-//! makes another one expire.
+//! Invariants: removing expired copies does not change the set of kept ones, so an interrupted pass
+//! can be repeated. The newest copy always stays. Neither raising a count nor a copy that stops
+//! counting (for example, because it is damaged) ever makes another copy expire.
 
 use jiff::tz::TimeZone;
 use ogee_proto::mds::Keep;
@@ -15,7 +15,8 @@ use std::collections::BTreeSet;
 pub struct Retention {
     /// The counts. If all are 0, nothing expires.
     pub keep: Keep,
-    /// The IANA zone in which periods begin. If this build does not know it, nothing expires.
+    /// The IANA time zone in which periods begin. If this build does not know the zone, nothing
+    /// expires.
     pub zone: String,
 }
 
@@ -24,7 +25,8 @@ pub struct Retention {
 pub(crate) struct Candidate {
     /// Milliseconds since 1970.
     pub unix_ms: u64,
-    /// Whether it may take the place of older ones. If not, it still expires as if it did.
+    /// Whether it counts towards retention, and so may displace older copies. A copy that does not
+    /// count still expires by the same rules.
     pub counts: bool,
     /// Whether all backups of its group count; `None` if one of them is missing.
     pub group_counts: Option<bool>,
@@ -44,9 +46,9 @@ impl Retention {
         self.judge(&times_unix_ms.iter().map(candidate).collect::<Vec<_>>())
     }
 
-    /// Tells which of `candidates`, newest first, have expired. The rules apply once to all, and
-    /// once to those with a whole group. So a group's volumes keep common points in time, however
-    /// often one of them fails.
+    /// Tells which of `candidates`, newest first, have expired. The rules are applied twice: to all
+    /// candidates, and to those whose group is complete. A candidate stays if either pass keeps it,
+    /// so a group's volumes keep common points in time however often one volume's backup fails.
     pub(crate) fn judge(&self, candidates: &[Candidate]) -> Vec<bool> {
         let Some(zone) = TimeZone::get(&self.zone).ok().filter(|_| self.keep.keeps_any()) else {
             return vec![false; candidates.len()];
@@ -68,7 +70,8 @@ impl Retention {
 struct Tally([BTreeSet<i64>; 6]);
 
 impl Tally {
-    /// Whether any rule has room for the next older candidate.
+    /// Whether any rule keeps the next older candidate. If the candidate `counts`, it fills its
+    /// period in each such rule.
     fn admit(&mut self, keep: &Keep, periods: Periods, counts: bool) -> bool {
         let mut stays = false;
         for ((filled, (_, count)), period) in self.0.iter_mut().zip(keep.rules()).zip(periods) {

@@ -1,10 +1,12 @@
-//! Garbage collection: deletes what removed backups and dead runs have left.
+//! Garbage collection: deletes the blocks and objects that removed backups and dead runs have left.
 //!
 //! It may run concurrently with backups and other collections, and may crash or pause at any point;
-//! `docs/internals/formats/backup.md` explains why. Invariants: a backup keeps its blocks while any
-//! version of its index exists. No block is deleted unless all backups were readable. The steps in
-//! [`Maintenance::collect`] keep their order. If a listed object disappears and no other object
-//! explains why, the collection distrusts the storage and stops.
+//! `docs/internals/formats/backup.md` explains why that is safe. Invariants:
+//! - A backup keeps its blocks while any version of its index exists.
+//! - No block is deleted unless all backups were readable.
+//! - The steps in [`Maintenance::collect`] must keep their order.
+//! - If a listed object disappears and no other object explains why, the collection distrusts the
+//!   storage and stops.
 
 use super::history::History;
 use super::survey::{LeafRef, LiveBlocks, SlotContent, Survey, SurveyedBackup, leaves_of};
@@ -33,7 +35,8 @@ pub struct GcReport {
     /// Removed backups of which nothing is left.
     #[serde(rename = "backups_deleted")]
     pub backups: u64,
-    /// Removed backups that stay for now: for a lock, the grace period, or a user.
+    /// Removed backups whose data stays for now, because of an Object Lock, the grace period, or a
+    /// run or volume that uses them.
     pub backups_waiting: u64,
     /// Removed backups that stay, because an intruder could have removed them.
     pub distrusted: Vec<BackupId>,
@@ -47,7 +50,7 @@ pub struct GcReport {
     /// Blocks that are needed.
     #[serde(rename = "blocks_kept")]
     pub kept_blocks: u64,
-    /// Blocks that only their locks keep.
+    /// Unneeded blocks that could not be deleted because of an Object Lock.
     pub blocks_locked: u64,
     /// Temporary files deleted.
     #[serde(rename = "temporary_deleted")]
@@ -64,15 +67,16 @@ pub async fn collect(repo: &Repository, abandon_after: Duration) -> Result<GcRep
 struct Collection<'a> {
     maintenance: &'a Maintenance<'a>,
     survey: Survey,
-    /// The copies of indexes, under `removed/`.
+    /// The index copies under `removed/`, which a removal writes before it deletes an index.
     copies: HashMap<BackupId, History>,
-    /// Removed backups whose data may go when their index has.
+    /// Removed backups whose data may be deleted once their index is gone.
     released: BTreeSet<BackupId>,
     /// Backups whose index was gone before step 4, and that nobody is known to use.
     dead: HashSet<BackupId>,
-    /// Runs that had blocks before step 4, and that no open run is known to protect.
+    /// The runs whose unreferenced blocks may be deleted: they had blocks before step 4, and no
+    /// open run is known to protect them.
     closed: HashSet<u64>,
-    /// Live blocks that the sweep has met.
+    /// Number of live blocks that the sweep has found. A shortfall means that blocks are missing.
     live_found: Mutex<usize>,
     report: Mutex<GcReport>,
 }
@@ -89,7 +93,8 @@ impl Maintenance<'_> {
             self.repo.backend.is_fit().await?;
             self.check_may_purge().await?;
             let receipts = self.receipts().await?;
-            // 1. Find the backups whose index is gone, before looking for their users.
+            // 1. Find the backups whose index is gone. This must come before step 4, so that any
+            //    run or volume that uses one of them has already announced itself.
             let copies = self.copies().await?;
             let mut collection = Collection {
                 maintenance: self,
@@ -106,12 +111,13 @@ impl Maintenance<'_> {
             collection.give_up(abandon_after).await?;
             // 3. List blocks before open runs, so that none belongs to a run that starts later.
             collection.closed = self.runs_with_blocks().await?;
-            // 4. Spare what open runs and lazy volumes use. Here and in the next step, what a
-            //    listing misses would count as garbage, so each is made twice.
+            // 4. Spare what open runs and lazily restored volumes use. This listing and the next
+            //    are made twice, because anything that they miss would count as garbage.
             for _ in 0..2 {
                 collection.spare_what_is_used().await?;
             }
-            // 5. List indexes after runs, and copies after indexes: a backup moves in that order.
+            // 5. List indexes after runs, and copies after indexes. A backup moves through them in
+            //    that order, so it cannot be missed.
             for _ in 0..2 {
                 self.add_new_slots(&mut collection.survey).await?;
                 collection.copies.extend(self.copies().await?);
@@ -165,7 +171,8 @@ impl Maintenance<'_> {
 }
 
 impl Collection<'_> {
-    /// In a versioned bucket, deletes the indexes whose removal is credible, as locks allow.
+    /// In a versioned bucket, permanently deletes the indexes whose removal is trusted, as far as
+    /// Object Locks allow.
     async fn purge_released_indexes(&mut self) -> Result<()> {
         let verdict = self.maintenance.verdict(&self.survey, &[]).await?;
         let report = self.report.get_mut();
@@ -199,7 +206,8 @@ impl Collection<'_> {
         Ok(())
     }
 
-    /// Returns `id` if its index is gone.
+    /// Deletes all versions of a backup's index. Returns `id` if the index is gone, and `None` if a
+    /// lock kept a version.
     async fn purge_index(&self, id: BackupId) -> Result<Option<BackupId>> {
         let maintenance = self.maintenance;
         (maintenance.progress)();
@@ -212,7 +220,8 @@ impl Collection<'_> {
         Ok(maintenance.purge(&self.survey.slots[&id].history).await?.then_some(id))
     }
 
-    /// Stops runs from publishing that are silent, or whose record is damaged.
+    /// Abandons the runs that have no recent heartbeat or a damaged record. A tombstone under the
+    /// run's index key prevents it from ever publishing.
     async fn give_up(&mut self, abandon_after: Duration) -> Result<()> {
         let Repository { backend, codec, .. } = self.maintenance.repo;
         let now_unix_ms = self.survey.now_unix_ms;
@@ -275,7 +284,9 @@ impl Collection<'_> {
             return Err(failure);
         }
         self.refuse_damaged_backups(&mut unreadable).await?;
-        // Another collection may have deleted the leaf, after a run that shares its blocks ended.
+        // Stop if a removed backup that may be in use has an unreadable leaf, because its blocks
+        // are then unknown. Another collection may have deleted the leaf, after a run that shares
+        // its blocks ended.
         if let Some(id) = unreadable.keys().find_map(|leaf| of_copies.get(leaf)) {
             let why = "it is removed and incomplete, but may be in use, so no block was deleted; \
                 try again when other collections, backups and its lazy restores have ended";
@@ -289,13 +300,15 @@ impl Collection<'_> {
         Ok(blocks)
     }
 
-    /// Marks the backups that have one of the `bad` leaves. Those that are released stop nothing.
+    /// Marks the backups that have one of the `bad` leaves as damaged, and fails if there is any.
+    /// Released backups are exempt, because their data may be deleted anyway.
     async fn refuse_damaged_backups(&self, bad: &mut HashMap<LeafRef, RepoError>) -> Result<()> {
         let repo = self.maintenance.repo;
         let mut first = None;
         for SurveyedBackup { facts, leaves, .. } in self.survey.backups() {
             let Some(leaf) = leaves.iter().find(|leaf| bad.contains_key(leaf)) else { continue };
-            // Only while the index exists is it certain that no collection deleted the leaf.
+            // Check that the index still exists. Otherwise another collection may have deleted the
+            // leaf, and the backup is not damaged.
             if !repo.backend.originals().exists(&index_key(facts.key.id)).await? {
                 return Err(lost(facts.key.id));
             }
@@ -309,7 +322,9 @@ impl Collection<'_> {
         Err(unreadable(facts.key.id, facts.is_removed(), cause))
     }
 
-    /// A damaged index that is also removed stops nothing. Anybody can write one.
+    /// Fails if an index is unreadable, because its blocks are unknown. A corrupt index that is
+    /// also removed is exempt, because anybody with write access could create one to block
+    /// collection.
     fn refuse_unreadable_indexes(&mut self) -> Result<()> {
         let found = self.survey.slots.extract_if(.., |id, slot| {
             let SlotContent::Unreadable(error) = &slot.content else { return false };
@@ -357,7 +372,7 @@ impl Collection<'_> {
         Ok(())
     }
 
-    /// Deletes the links that lead nowhere, and writes those that listed backups lack.
+    /// Deletes dangling catalog links, and creates those that listed backups lack.
     async fn repair_catalog(&self) -> Result<()> {
         let listed =
             self.survey.backups().filter(|b| !b.facts.is_removed() && !b.facts.is_contested);
@@ -411,11 +426,12 @@ impl Collection<'_> {
         let is_dead =
             |prefix, object: &History| object.id_below(prefix).is_some_and(|id| dead.contains(&id));
         maintenance.sweep(PROFILES, &|profile| is_dead(PROFILES, profile)).await?;
-        // The markers that an interrupted purge has left.
+        // Delete the delete markers that an interrupted purge has left.
         maintenance
             .sweep(INDEXES, &|index| is_dead(INDEXES, index) && index.original().is_none())
             .await?;
-        // A damage mark outlives its backup: later backups of the volume may share the damage.
+        // Keep a damage mark while its volume has any backup, because later backups may share the
+        // damaged blocks.
         let disks: HashSet<_> = survey.backups().map(|backup| backup.facts.key.disk).collect();
         let is_useless = |mark: &History| {
             maintenance.rules.is_settled(mark.newest().stored_unix_ms, survey.now_unix_ms)
@@ -433,8 +449,11 @@ impl Collection<'_> {
         Ok(())
     }
 
-    /// A copy is the last trace of a backup. Other collections that are listing may then miss both
-    /// that backup and the one that took over its blocks, so a receipt tells them to stop.
+    /// Deletes the index copies of dead backups, after writing a receipt.
+    ///
+    /// The copy is the last trace of a backup. Once it is gone, a concurrent collection could miss
+    /// both this backup and the one that took over its blocks. The new receipt tells that
+    /// collection to stop.
     async fn delete_dead_copies(&self) -> Result<()> {
         let Self { maintenance, dead, .. } = self;
         if dead.is_empty() {

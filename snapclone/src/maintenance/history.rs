@@ -22,7 +22,7 @@ impl History {
         self.key().strip_prefix(prefix)?.parse().ok()
     }
 
-    /// What a plain read meets.
+    /// The newest version or delete marker, which is what a read without a version sees.
     pub(super) fn newest(&self) -> &ObjectVersion {
         &self.0[0]
     }
@@ -37,11 +37,11 @@ impl History {
         self.0.iter().rfind(|version| !version.is_delete_marker)
     }
 
-    /// Corrects the date of the original, which is known to have existed at `unix_ms`.
+    /// Corrects the date of the original version, which is known to have existed at `unix_ms`.
     pub(super) fn backdate(&mut self, unix_ms: u64) {
         if let Some(place) = self.0.iter().rposition(|version| !version.is_delete_marker) {
             self.0[place].stored_unix_ms = self.0[place].stored_unix_ms.min(unix_ms);
-            // The wrong date may have put it above delete markers.
+            // Restore the order, because the wrong date may have sorted it before delete markers.
             if place > 0 {
                 self.0[place..].rotate_left(1);
             }
@@ -54,7 +54,7 @@ impl Maintenance<'_> {
         self.repo.backend.histories(prefix).map_ok(History).try_collect().await
     }
 
-    /// Calls `visit` for each key below `prefix`, for several at once.
+    /// Calls `visit` for each key below `prefix`, for several keys concurrently.
     pub(super) fn walk<'a, F: Future<Output = Result<()>> + Send + 'a>(
         &'a self,
         prefix: &'a str,
@@ -67,9 +67,11 @@ impl Maintenance<'_> {
         Box::pin(self.repo.backend.histories(prefix).try_for_each_concurrent(PARALLEL, each))
     }
 
-    /// Deletes a key permanently, and returns whether no lock prevented that. The original goes
-    /// after later contents, so that none passes for it. Markers go last, so that nothing
-    /// reappears.
+    /// Deletes all versions of a key permanently. Returns false if an Object Lock prevented that.
+    ///
+    /// The order matters if this is interrupted. The original is deleted after later versions, so
+    /// that none of them is mistaken for the original. Delete markers go last, so that no old
+    /// version becomes visible again.
     pub(super) async fn purge(&self, history: &History) -> Result<bool> {
         let mut versions: Vec<&ObjectVersion> = history.0.iter().collect();
         versions.sort_by_key(|version| version.is_delete_marker);

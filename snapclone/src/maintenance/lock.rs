@@ -1,8 +1,8 @@
 //! Extends the Object Locks of everything that the backups need.
 //!
-//! A bucket locks an object once, when it is written, but later backups share old blocks.
-//! Invariants: no lock gets shorter. No single object, whatever an intruder has made of it, keeps
-//! the others from being locked.
+//! A bucket locks an object only once, when it is written, but later backups share old blocks.
+//! Invariants: no lock is ever shortened. A failure on one object, whatever an intruder has done to
+//! it, does not prevent the others from being locked.
 
 use super::history::History;
 use super::survey::{SlotContent, is_outage};
@@ -18,8 +18,8 @@ use serde::Serialize;
 use std::collections::HashSet;
 use std::time::Duration;
 
-/// What a renewal adds to the bucket's default period. Backups that are made within this time find
-/// the blocks that they share locked for as long as their own.
+/// The time that a renewal adds to the bucket's default retention period. For a backup made within
+/// this time, the old blocks that it shares are locked at least as long as its new blocks.
 const LOCK_MARGIN: Duration = Duration::from_secs(2 * 86_400);
 
 /// The result of [`Maintenance::lock`].
@@ -27,13 +27,13 @@ const LOCK_MARGIN: Duration = Duration::from_secs(2 * 86_400);
 pub struct LockReport {
     /// Backups that are locked.
     pub backups: u64,
-    /// Until at least this time, milliseconds since 1970.
+    /// The time until which they are locked at least, in milliseconds since 1970.
     pub until_unix_ms: u64,
     /// Objects whose lock was extended.
     pub extended: u64,
     /// Objects whose lock was long enough.
     pub unchanged: u64,
-    /// Objects that keep their first lock, because a renewal would change their date.
+    /// Objects that keep their first lock, because this server would change their date on renewal.
     pub skipped: u64,
     /// Removed backups that were locked, because an intruder could have removed them.
     pub distrusted: Vec<BackupId>,
@@ -49,8 +49,8 @@ struct Renewal<'a> {
 }
 
 impl Maintenance<'_> {
-    /// Locks all backups for `period` from now, except those whose removal is credible. The default
-    /// is the bucket's period and two days. Takes two requests per object.
+    /// Locks all backups for `period` from now, except those whose removal is trusted. The default
+    /// is the bucket's retention period plus two days. Takes two requests per object.
     ///
     /// # Errors
     /// [`RepoErrorKind::Unusable`] if the storage has no Object Lock, or no period is known;
@@ -64,7 +64,8 @@ impl Maintenance<'_> {
                 report: Mutex::default(),
                 first_error: Mutex::default(),
             };
-            // Keys that may not lock fail here, before the whole repository is read.
+            // Lock one object first, so that keys without the permission fail before the whole
+            // repository is read.
             for description in self.histories(REPOSITORY).await?.into_iter().take(1) {
                 if let Some(original) = description.original() {
                     renewal.extend(original).await?;
@@ -152,7 +153,7 @@ impl Renewal<'_> {
                 self.report.lock().skipped += 1;
                 return Ok(());
             }
-            // Only a read could tell which versions are genuine.
+            // Lock every version, because only reading them could tell which are genuine.
             for version in history.contents() {
                 // A collection may have deleted it since it was listed.
                 match if_found(self.extend(version).await) {
@@ -173,7 +174,7 @@ impl Renewal<'_> {
             self.report.lock().unchanged += 1;
             return Ok(());
         }
-        // To change a lock's mode needs the right to lift it.
+        // Keep an existing lock's mode, because changing it needs the permission to remove locks.
         let mode = present.map_or(self.lock.mode, |lock| lock.mode);
         backend.set_lock(version, ObjectLock { mode, ..self.lock }).await?;
         self.report.lock().extended += 1;

@@ -1,7 +1,7 @@
-//! Finds the backups whose blocks the storage has lost, as to an expiry rule.
+//! Finds the backups whose blocks the storage has lost, for example to a bucket's expiry rule.
 //!
-//! A backup takes over its base's blocks unread, so it inherits such a loss until somebody leaves a
-//! damage mark. Nothing here deletes.
+//! An incremental backup reuses its base's blocks without reading them, so it inherits such a loss
+//! until the base gets a damage mark. Nothing here deletes data.
 
 use super::history::History;
 use super::survey::{LeafRef, Survey};
@@ -14,8 +14,9 @@ use parking_lot::Mutex;
 use std::collections::HashSet;
 
 impl Maintenance<'_> {
-    /// Marks and returns the backups that lack one of the `needed` blocks, if only behind a delete
-    /// marker. Lists all blocks and reads all leaves, so call it only on suspicion.
+    /// Marks as damaged, and returns, the backups that lack one of the `needed` blocks. A block
+    /// hidden by a delete marker counts as missing. This lists all blocks and reads all leaves, so
+    /// call it only if a loss is suspected.
     pub(super) async fn mark_incomplete(
         &self,
         survey: &Survey,
@@ -33,7 +34,8 @@ impl Maintenance<'_> {
         for backup in listed {
             (self.progress)();
             let key = &backup.facts.key;
-            // Only while the index exists is it certain that no collection deleted the block.
+            // Check that the index still exists. Otherwise a collection may have deleted the block
+            // legitimately.
             if backup.leaves.iter().any(|leaf| incomplete.contains(&Some(*leaf)))
                 && self.repo.backend.exists(&index_key(key.id)).await?
             {
@@ -58,7 +60,8 @@ impl Maintenance<'_> {
         Ok(blocks.into_inner())
     }
 
-    /// A listing may miss an object, so this asks for the suspects.
+    /// Whether a leaf refers to a missing block. Each of the `suspects` is checked individually,
+    /// because a listing may miss an object.
     async fn lacks_a_block(&self, leaf: LeafRef, suspects: &HashSet<BlockRef>) -> Result<bool> {
         for block in self.live_blocks(HashSet::from([leaf])).await?.blocks {
             if suspects.contains(&block) && !self.repo.backend.exists(&block.key()).await? {

@@ -1,9 +1,10 @@
 //! Work on a whole repository: retention, garbage collection, lock renewal and rewinding.
 //!
-//! It needs no cluster, and may run with stronger keys than the backups. So it assumes that an
-//! intruder has the backup keys and the encryption key, and trusts only the storage's clock and the
-//! first version of each object. Invariant: nothing that was written within the grace period makes
-//! it delete a backup, or stop locking one. ADR 0038 has the reasons.
+//! Maintenance needs no cluster, and may run with more powerful access keys than the backups use.
+//! It therefore assumes that an intruder has the backup keys and the encryption key, and trusts
+//! only the storage's clock and the first version of each object. Invariant: nothing that was
+//! written within the grace period can make it delete a backup, or stop locking one. ADR 0038 has
+//! the reasons.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -41,20 +42,20 @@ use std::time::Duration;
 /// Requests in flight.
 const PARALLEL: usize = 16;
 
-/// A repository, and what is known for work on all of it.
+/// A repository and the settings for maintaining it.
 pub struct Maintenance<'a> {
-    /// The repository, best from [`RepoLocation::open_for_maintenance`].
+    /// The repository, preferably opened with [`RepoLocation::open_for_maintenance`].
     pub repo: &'a Repository,
     /// What to trust.
     pub rules: MaintenanceRules,
-    /// A cluster to ask for its lazy volumes, in addition to the pins.
+    /// A cluster to ask which backups its lazily restored volumes need, in addition to the pins.
     pub mds: Option<&'a MdsClient>,
-    /// Called for each object that is dealt with.
+    /// Called for each object that is processed.
     pub progress: &'a (dyn Fn() + Sync),
 }
 
 impl<'a> Maintenance<'a> {
-    /// Without a cluster or a display of progress.
+    /// Creates a maintenance without a cluster or a progress callback.
     #[must_use]
     pub fn new(repo: &'a Repository, rules: MaintenanceRules) -> Self {
         Self { repo, rules, mds: None, progress: &|| () }
@@ -62,8 +63,8 @@ impl<'a> Maintenance<'a> {
 }
 
 impl RepoLocation {
-    /// Like [`RepoLocation::open`], even if the repository's description is overwritten or marked
-    /// as deleted.
+    /// Like [`RepoLocation::open`], but works even if the repository's description was overwritten
+    /// or marked as deleted, because it reads the original version.
     pub async fn open_for_maintenance(&self) -> Result<Repository> {
         let backend = self.backend()?;
         let mut repo = self.open_on(backend.originals()).await?;

@@ -19,7 +19,8 @@ pub struct PruneReport {
     pub removed: Vec<BackupId>,
     /// Backups that stay.
     pub kept: u64,
-    /// Those of them that stay only for the grace period, or because they are in use.
+    /// How many of the kept backups stay only because of the grace period, or because they are in
+    /// use.
     pub waiting: u64,
     /// The policies that have made backups.
     pub policies: Vec<PolicySummary>,
@@ -39,8 +40,9 @@ pub struct PolicySummary {
 }
 
 impl Maintenance<'_> {
-    /// Removes expired backups, and parents that no backup names. Manual backups stay. It may be
-    /// interrupted, and run beside everything else. A dry run changes nothing.
+    /// Removes expired backups, and parent backups that no backup refers to. Manual backups stay.
+    /// This may be interrupted, and may run concurrently with any other operation. A dry run
+    /// changes nothing.
     pub fn prune(&self, is_dry_run: bool) -> BoxFuture<'_, Result<PruneReport>> {
         Box::pin(async move {
             let (survey, bases) = self.survey_with_bases().await?;
@@ -58,8 +60,9 @@ impl Maintenance<'_> {
         })
     }
 
-    /// The backups of one policy that `keep` does not keep, and that nothing else needs. There is
-    /// no grace period, because the rules come from the cluster and not from the repository.
+    /// Returns the backups of one policy that have expired under `keep` and that nothing else
+    /// needs. There is no grace period, because these rules come from the cluster and not from the
+    /// untrusted repository.
     pub(crate) async fn expired_by(&self, policy: PolicyRef, keep: Keep) -> Result<Vec<BackupId>> {
         let rules = MaintenanceRules::new(Duration::ZERO);
         let rules = MaintenanceRules { keep: Some(keep), policy: Some(policy), ..rules };
@@ -71,7 +74,8 @@ impl Maintenance<'_> {
         Ok(Vec::from_iter(this.verdict(&survey, &needed).await?.expired))
     }
 
-    /// Also returns the bases of open runs, each of which may be about to name one as its parent.
+    /// Surveys the repository, and also returns the bases of open runs. Those must stay, because a
+    /// run may be about to name its base as its parent.
     async fn survey_with_bases(&self) -> Result<(Survey, Vec<BackupId>)> {
         let mut survey = self.survey().await?;
         let open = self.open_runs(&mut survey).await?;

@@ -1,7 +1,8 @@
-//! Makes a versioned bucket usable again after an attack: plain reads see what they saw before it.
+//! Restores a versioned bucket after an attack, so that ordinary reads see its earlier state.
 //!
-//! Invariant: a rewind deletes no content. It removes delete markers, adds others, and stores old
-//! content again. So it works under locks, and another rewind corrects a wrong time.
+//! Invariant: a rewind deletes no content. It only removes and adds delete markers, and stores old
+//! content again. It therefore works under Object Lock, and a rewind to the wrong time can be
+//! corrected by another rewind.
 
 use super::Maintenance;
 use super::history::History;
@@ -64,7 +65,7 @@ impl Maintenance<'_> {
             if !is_dry_run {
                 self.check_may_purge().await?;
             }
-            // Each object comes back before those that refer to it.
+            // Restore each kind of object before the kinds that refer to it.
             for prefix in [BLOCKS, PINS, PROFILES, DAMAGED, INDEXES, CATALOG, SITES, REPOSITORY] {
                 self.walk(prefix, |history| rewind.put_back(history)).await?;
             }
@@ -74,7 +75,8 @@ impl Maintenance<'_> {
 }
 
 impl Rewind<'_> {
-    /// Renewing a lock can move a date. Blocks and the description are right at any time.
+    /// Corrects dates that a lock renewal may have changed. Blocks and the repository's description
+    /// never change, so they count as having always existed.
     fn with_true_dates(&self, mut history: History) -> History {
         if is_timeless(history.key()) {
             history.backdate(0);
@@ -122,13 +124,14 @@ impl Rewind<'_> {
         backend.replace(&then.key, read(then).await?).await
     }
 
-    /// Deals with an object that did not exist at the time.
+    /// Hides an object that did not exist at the rewind time.
     async fn hide(&self, history: &History) -> Result<()> {
         let key = history.key();
         if let Some(id) = parse_index_key(key) {
             return self.remove(id, history).await;
         }
-        // Lazy volumes may need these. A collection deletes the blocks that nobody does.
+        // Keep blocks and pins, which lazily restored volumes may need. A collection deletes the
+        // blocks that nothing needs.
         let stays = is_timeless(key) || BackupPin::parse(key).is_some();
         if stays || self.is_dry_run || history.newest().is_delete_marker {
             return Ok(());
@@ -141,19 +144,21 @@ impl Rewind<'_> {
         for version in history.contents() {
             match self.maintenance.read_index(id, version).await {
                 Ok(Some(index)) if !self.is_dry_run => {
-                    // It may be forged. With the mark, it never takes the place of a good one.
+                    // Mark the backup as damaged, because it may be forged. It can then never
+                    // displace a good backup in retention.
                     repo.backend.create(&index.key().damage_mark(), Vec::new()).await?;
                 }
                 Err(e) if e.kind != RepoErrorKind::Corrupt => return Err(e),
                 _ => {}
             }
         }
-        // It is removed already, or a tombstone has won the key.
+        // Nothing to do if the backup is already removed, or its key holds a tombstone.
         let shown = repo.index(id).await;
         if matches!(shown, Ok(None)) {
             return Ok(());
         }
-        // Rubbish over a backup that had been removed by then is no later backup.
+        // Corrupt data written over a backup that was already removed at the rewind time is not a
+        // later backup, so do not report it as one.
         let is_rubbish = shown.is_err_and(|e| e.kind == RepoErrorKind::Corrupt);
         if !is_rubbish || history.0.iter().all(|version| version.stored_unix_ms > self.unix_ms) {
             self.report.lock().removed.push(id);

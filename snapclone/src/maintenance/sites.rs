@@ -1,7 +1,9 @@
 //! Decides which site records are still needed.
 //!
-//! Those of the grace period are, and the one before it. So are the two around each backup, for a
-//! restore of the site as of that time. Like retention, this must hold by both clocks.
+//! For each cluster, the needed records are those stored within the grace period and the last one
+//! before it. The two records around each backup are needed too, to restore the site as of that
+//! time. As in retention, a record stays if either the cluster's clock or the storage's requires
+//! it.
 
 use super::Maintenance;
 use super::history::History;
@@ -17,7 +19,7 @@ pub(super) struct SiteRecords {
     pub superseded: Vec<History>,
 }
 
-/// The places of one cluster's records in a listing, by their times.
+/// One cluster's records as pairs of time and position in the listing, sorted by time.
 #[derive(Debug, Default)]
 struct Timeline(BTreeSet<(u64, usize)>);
 
@@ -30,7 +32,8 @@ impl Timeline {
 }
 
 impl Maintenance<'_> {
-    /// Sorts the site records. Backups that are `released` need none.
+    /// Divides the site records into needed and superseded ones. Backups that are `released` need
+    /// none.
     pub(super) async fn site_records(
         &self,
         survey: &Survey,

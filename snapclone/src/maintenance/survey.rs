@@ -1,6 +1,6 @@
 //! Reads what a repository holds: indexes, open runs, pins, and the blocks that backups need.
 //!
-//! Invariant: a later version or a delete marker hides nothing from a survey.
+//! Invariant: a later version or a delete marker cannot hide an object from a survey.
 
 use super::history::History;
 use super::verdict::{BackupFacts, Verdict};
@@ -53,7 +53,7 @@ pub(super) enum SlotContent {
     Unreadable(RepoError),
 }
 
-/// What is, or was, under the index key of a run. The run has ended.
+/// The current and former content of a run's index key. Its existence means that the run has ended.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub history: History,
@@ -66,7 +66,7 @@ pub(super) struct Survey {
     /// The storage's time before the first listing.
     pub now_unix_ms: u64,
     pub slots: BTreeMap<BackupId, Slot>,
-    /// Runs whose index or record was listed, but gone when it was read.
+    /// Runs whose index or record was listed, but was gone when it was read.
     pub vanished: HashSet<BackupId>,
     /// See [`Maintenance::link_dates`].
     link_dates: HashMap<BackupId, u64>,
@@ -103,7 +103,7 @@ pub(super) struct OpenRun {
 #[derive(Debug, Default)]
 pub(super) struct LiveBlocks {
     pub blocks: HashSet<BlockRef>,
-    /// The leaves whose blocks are unknown.
+    /// The leaves that could not be read, so that their blocks are unknown.
     pub unreadable: HashMap<LeafRef, RepoError>,
 }
 
@@ -116,8 +116,9 @@ impl Maintenance<'_> {
         Ok(survey)
     }
 
-    /// When each backup was stored, if this server dates its index anew with each lock.
-    /// Links are not renewed there.
+    /// Returns when each backup was stored, on a server that resets an object's date whenever its
+    /// lock is set. The dates come from catalog links, whose locks are not renewed on such a
+    /// server. Empty for other servers.
     pub(super) async fn link_dates(&self) -> Result<HashMap<BackupId, u64>> {
         let folder = self.repo.folder(&Scope::All);
         let backend = &self.repo.backend;
@@ -171,7 +172,8 @@ impl Maintenance<'_> {
         self.walk(INDEXES, visit).await
     }
 
-    /// Reads all versions. The first one that is an index describes the backup.
+    /// Reads all versions of an index key. The oldest version that is a valid index describes the
+    /// backup.
     async fn read_slot(&self, id: BackupId, history: &History) -> Result<SlotContent> {
         let mut other = None;
         let mut found: Option<(Index, SurveyedBackup)> = None;
@@ -186,7 +188,8 @@ impl Maintenance<'_> {
                         backup.links.extend(self.repo.links(&index));
                     }
                 }
-                // Later versions lost the race for this key.
+                // The tombstone came first, so later versions are from creates that lost the race
+                // for this key.
                 Ok(None) if found.is_none() && self.first_version_wins(history).await? => {
                     return Ok(SlotContent::Tombstone);
                 }
@@ -278,14 +281,15 @@ impl Maintenance<'_> {
         record.ok_or_else(|| RepoError::corrupt(&version.key, "invalid run record"))
     }
 
-    /// Lists the pins and their notes. Each comes with the backup that it still protects, if any.
+    /// Lists the pins and the notes that release them. Each comes with the backup that it still
+    /// protects, if any.
     pub(super) async fn pins(&self, survey: &Survey) -> Result<Vec<(History, Option<BackupId>)>> {
         let all = self.histories(PINS).await?;
         let mut holding = HashMap::new();
         for history in &all {
             let newest = history.newest();
             let is_settled = self.rules.is_settled(newest.stored_unix_ms, survey.now_unix_ms);
-            // A note is listed after its pin.
+            // A release note sorts after its pin, so the pin has already been inserted.
             if let Some(pin) = history.key().strip_suffix(RELEASED) {
                 if is_settled && !newest.is_delete_marker {
                     holding.remove(pin);
@@ -295,7 +299,8 @@ impl Maintenance<'_> {
             {
                 holding.insert(history.key().to_owned(), pin.backup);
             } else if let Some(backup) = history.id_below(PINS) {
-                // It may hide the folder of that backup's pins.
+                // An object with the name of a backup's pin folder may hide the pins in it, so
+                // treat it as a pin.
                 holding.insert(history.key().to_owned(), backup);
             }
         }
@@ -323,11 +328,12 @@ impl Maintenance<'_> {
         }
     }
 
-    /// Judges the backups. Those that are `in_use` or pinned stay.
+    /// Decides which backups may be deleted. Those that are `in_use` or pinned stay.
     pub(super) async fn verdict(&self, survey: &Survey, in_use: &[BackupId]) -> Result<Verdict> {
         let mut needed = self.pinned(survey).await?;
         needed.extend(in_use);
-        // Recovery from an attack may take longer than the grace period.
+        // Keep every backup while the repository shows signs of an attack, because recovery may
+        // take longer than the grace period.
         if self.is_defaced().await? {
             needed.extend(survey.slots.keys());
         }
@@ -358,7 +364,8 @@ impl Maintenance<'_> {
         Ok(live)
     }
 
-    /// The address proves a leaf, so any version that matches will do.
+    /// Reads a leaf, from an older version if necessary. The leaf's address is a hash of its
+    /// content, so any version that matches is genuine.
     async fn read_leaf(&self, LeafRef { block, len }: LeafRef) -> Result<Vec<BlockRef>> {
         let content = match self.repo.block(block, len * REF_BYTES).await {
             Err(e) if !is_outage(&e) => {
@@ -387,8 +394,8 @@ impl Maintenance<'_> {
     }
 }
 
-/// Whether the storage as a whole has failed. An intruder can cause other errors for single
-/// objects.
+/// Whether the storage as a whole has failed. Other errors may concern only a single object, and an
+/// intruder can cause those.
 pub(super) fn is_outage(error: &RepoError) -> bool {
     matches!(error.kind, RepoErrorKind::Unavailable | RepoErrorKind::NoStorage)
 }

@@ -1,8 +1,9 @@
 //! Decides which backups have expired, and which removals to trust. No IO.
 //!
 //! A *series* is the backups that one policy made of one volume. A backup expires only if every
-//! rule recorded in its series says so, both by the cluster's clock and by the storage's. So a
-//! forged rule can only keep more, and forged dates cannot fill the places of past periods.
+//! rule recorded in its series says so, both by the cluster's clock and by the storage's. A forged
+//! rule can therefore only keep more backups, and a backup with a forged date cannot displace the
+//! genuine backup of a past period.
 
 use super::millis;
 use crate::catalog::CatalogEntry;
@@ -17,7 +18,8 @@ use std::time::Duration;
 
 /// The default of [`MaintenanceRules::grace`]: seven days.
 pub const GRACE_SECONDS: u64 = 7 * 86_400;
-/// Nothing expires in a series with more different rules. Each costs a pass over the series.
+/// Nothing expires in a series with more distinct rules than this, because each rule costs a pass
+/// over the series.
 const SERIES_RULES_MAX: usize = 64;
 
 /// A policy of some cluster, as text `CLUSTER-ID`.
@@ -56,37 +58,40 @@ impl std::str::FromStr for PolicyRef {
     }
 }
 
-/// What the operator says. Unlike the repository, this is trusted.
+/// The operator's settings. Unlike the repository's content, they are trusted.
 #[derive(Debug, Clone)]
 pub struct MaintenanceRules {
-    /// The time to notice an attack. What was stored within it makes nothing expire.
+    /// The time that the operator has to notice an attack. Objects stored more recently than this
+    /// make no backup expire.
     pub grace: Duration,
     /// Replaces the counts that the backups have recorded.
     pub keep: Option<Keep>,
-    /// A whole series expires if backups of others have gone on for this long without it.
+    /// A whole series expires if its newest backup is this much older than the newest backup of any
+    /// policy.
     pub retire_after: Option<Duration>,
     /// Confines `keep` and `retire_after` to one policy.
     pub policy: Option<PolicyRef>,
-    /// Backups that were removed on purpose.
+    /// Backups whose removal the operator has confirmed.
     pub trusted: HashSet<BackupId>,
-    /// Whether that holds for all removals before the grace period.
+    /// Whether the operator confirms all removals that happened before the grace period.
     pub trusts_all: bool,
 }
 
-/// What a verdict rests on. Times are by the storage's clock.
+/// The facts about a backup on which a verdict is based. Times are by the storage's clock.
 #[derive(Debug, Clone)]
 pub(super) struct BackupFacts {
     pub key: BackupKey,
     pub parent: Option<BackupId>,
-    /// The backups of its volume's shared snapshots. They stay like its parent.
+    /// The backups of its volume's shared snapshots. Like its parent, they stay as long as it does.
     pub templates: Vec<BackupId>,
     /// The volumes of its group.
     pub members: Vec<DiskId>,
     pub retention: Option<Retention>,
     pub stored_unix_ms: u64,
-    /// When a delete marker or another version has hidden it.
+    /// When a delete marker or another version hid the backup, if it is removed.
     pub removed_unix_ms: Option<u64>,
-    /// Its index has valid versions that differ. No rule is trusted then.
+    /// Whether the index has several valid versions that differ. Such a backup never expires by a
+    /// rule.
     pub is_contested: bool,
 }
 
@@ -112,9 +117,10 @@ pub(super) struct Verdict {
     pub expired: BTreeSet<BackupId>,
     /// Removed backups whose data may go.
     pub released: BTreeSet<BackupId>,
-    /// Backups that would be in one of those sets but for the grace period, or a user.
+    /// Backups that would be expired or released, were it not for the grace period or because they
+    /// are in use.
     pub waiting: BTreeSet<BackupId>,
-    /// Removed backups that no rule has made expire.
+    /// Removed backups that had not expired under any rule, so an intruder may have removed them.
     pub distrusted: BTreeSet<BackupId>,
 }
 
@@ -141,14 +147,16 @@ impl MaintenanceRules {
         self.policy.is_none() || self.policy == backup.policy()
     }
 
-    /// The rule that a backup brings into its series.
+    /// The retention rule that a backup contributes to its series, with the operator's `keep`
+    /// applied.
     pub(super) fn retention_of(&self, backup: &BackupFacts) -> Retention {
         let mut rule = backup.retention.clone().unwrap_or(Retention::new(&Keep::default(), ""));
         rule.keep = self.keep.filter(|_| self.covers(backup)).unwrap_or(rule.keep);
         rule
     }
 
-    /// `damaged` backups displace no others, and `needed` ones stay.
+    /// Decides the fate of each backup. `damaged` backups do not displace older ones, and `needed`
+    /// backups stay.
     pub(super) fn judge(
         &self,
         backups: &[&BackupFacts],
@@ -175,7 +183,8 @@ impl MaintenanceRules {
     }
 }
 
-/// A server tells its time in whole seconds, so an object can seem to be from the future.
+/// Whether an object is at least `age` old. A server reports its time in whole seconds, so an
+/// object may appear to be from the future; its age then counts as 0.
 pub(super) fn is_older(stored_unix_ms: u64, age: Duration, now_unix_ms: u64) -> bool {
     now_unix_ms.saturating_sub(stored_unix_ms) >= millis(age)
 }
@@ -191,9 +200,10 @@ struct Judge<'a> {
 }
 
 impl Judge<'_> {
-    /// The backups that may go.
+    /// The backups that may be deleted.
     fn dispensable(&self, needed: &HashSet<BackupId>) -> HashSet<BackupId> {
-        // A removed backup takes the place only of those removed before the grace period.
+        // Evaluate retention twice. A removed backup may displace only backups that were themselves
+        // removed before the grace period.
         let if_listed = self.expired(&|backup| self.counts(backup) && !backup.is_removed());
         let if_removed = self.expired(&|backup| self.counts(backup));
         let mut going = HashMap::new();
@@ -231,7 +241,7 @@ impl Judge<'_> {
         backup.removed_unix_ms.is_some_and(is_trusted)
     }
 
-    /// Whether a backup may take the place of older ones.
+    /// Whether a backup counts towards retention, so that it may displace older backups.
     fn counts(&self, backup: &BackupFacts) -> bool {
         self.is_settled(backup)
             && backup.taken_unix_ms() == backup.key.snapshot_unix_ms

@@ -1,8 +1,9 @@
 //! Maintenance tasks: init, remove, verify, prune, garbage collection and lock renewal. The
 //! repository makes each safe to interrupt and repeat.
 //!
-//! Invariants: a task notes the resolved backup id before it acts, so the next owner acts on the
-//! same backup. Work that nobody asked for never fails because the keys are append-only.
+//! Invariants: a task records the resolved backup id before it acts, so that a worker that takes
+//! over the task acts on the same backup. Automatic tasks never fail merely because the access keys
+//! are append-only.
 
 use super::backup::prune_snapshots;
 use super::daemon::Job;
@@ -52,8 +53,8 @@ fn noted_backup(job: &Job<'_>) -> Option<BackupId> {
     job.lease.noted().backup?.parse().ok()
 }
 
-/// Releases pins after a hydration. That lists all lazy layers, so while there are many it is left
-/// to the last hydrations, or to the next gc task.
+/// Releases pins after a hydration. This must list all lazy layers, so while there are many, it is
+/// left to the last hydrations or to the next gc task.
 pub(super) async fn release_pins_if_cheap(job: &Job<'_>) {
     let request = ListBackupParentsRequest { after: 0, limit: FEW_LAZY_LAYERS };
     if job.cluster.mds().list_backup_parents(request).await.is_ok_and(|list| !list.more) {
@@ -81,15 +82,16 @@ async fn open(job: &Job<'_>) -> Result<Repository> {
     }
 }
 
-/// Tells `ogee events` of a deletion. Where the task knows it in advance it calls this first, so
-/// that no crash hides the deletion.
+/// Records a deletion for `ogee events`. A task that knows in advance what it will delete calls
+/// this first, so that a crash cannot hide the deletion.
 pub(super) async fn record_deletion(job: &Job<'_>, kind: DeletionKind, text: String) -> Result<()> {
     let recorded = job.cluster.mds().record_deletion(Deletion { kind: kind.into(), text }).await;
     recorded.map(drop).map_err(|e| TaskFailure::call("record a deletion", &e))
 }
 
-/// Removes backups that `new`, a policy's latest of one volume or group, have made expire. Those
-/// that a volume depends on wait for a later pass. With append-only keys, all wait for a prune.
+/// Removes the backups that have expired because of `new`, a policy's latest backups of one volume
+/// or group. Backups that a volume depends on are left for a later pass. With append-only keys, all
+/// are left for a prune.
 pub(super) async fn apply_retention(job: &Job<'_>, repo: &Repository, new: &[Index]) -> Result<()> {
     for key in repo.displaced_by(new).await? {
         if repo.why_needed(key.id, Some(job.cluster.mds())).await?.is_some() {
@@ -189,8 +191,10 @@ pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Valu
 }
 
 /// Queues a garbage collection once a day (UTC), and a lock renewal if the bucket locks objects.
-/// All instances use the same idempotency keys. A large round pushes those out of the MDS, so each
-/// also remembers the day. After a failure, the next round retries.
+///
+/// All instances use the same idempotency keys, so each task is created once. A large policy run
+/// can evict those keys from the MDS, so each instance also remembers the day. After a failure, the
+/// next call retries.
 pub(super) async fn queue_daily_tasks(job: &Job<'_>, repo: &Repository) {
     let day = clock::unix_ms() / DAY_MS;
     if job.maintenance_days().get(job.repository) == Some(&day) {
@@ -225,12 +229,13 @@ fn maintenance<'a>(
     Maintenance { mds: Some(job.cluster.mds()), ..Maintenance::new(repo, rules) }
 }
 
-/// The result of a daily task whose keys lack the right.
+/// The result of a daily task that was skipped because its access keys lack the permission.
 fn skipped(error: &RepoError, commands: &str) -> Value {
     json!({"skipped": format!("{}; with other keys, run {commands}", chain(error))})
 }
 
-/// A report with counts for its lists, which could be too long for a task's result.
+/// Replaces each list in a report with its length, because the lists could be too long for a task's
+/// result.
 fn counts(mut report: Value) -> Value {
     for field in report.as_object_mut().into_iter().flat_map(|fields| fields.values_mut()) {
         if let Some(list) = field.as_array() {
@@ -248,9 +253,9 @@ pub(super) async fn prune(job: &Job<'_>, task: &PruneTask) -> Result<Value> {
     Ok(counts(json!(prune_with_event(job, &maintenance(job, &repo, task.grace_seconds)).await?)))
 }
 
-/// Deletes the copies that a policy no longer keeps, now that an operator has confirmed its new
-/// rules, and frees their space. The rules count only copies that exist, so the newest good one
-/// stays however long the policy has been failing.
+/// Deletes the backups or snapshots that a policy no longer keeps, now that an operator has
+/// confirmed its new rules, and frees the backups' space. The rules count only copies that exist,
+/// so the newest good one stays however long the policy has been failing.
 async fn apply_lowered_rules(job: &Job<'_>, policy: &TaskPolicy) -> Result<Value> {
     let Some(keep) = policy.keep_backups else {
         let retention = Retention::new(&policy.keep_snapshots.unwrap_or_default(), &policy.zone);
@@ -269,7 +274,8 @@ async fn apply_lowered_rules(job: &Job<'_>, policy: &TaskPolicy) -> Result<Value
         }
         removed += 1;
     }
-    // A collection reads the whole repository, so a tenant must not be able to cause one at will.
+    // Skip the collection for a tenant's policy. It reads the whole repository, so a tenant must
+    // not be able to trigger one at will.
     if job.work.is_of_tenant_policy() {
         return Ok(json!({"removed": removed}));
     }

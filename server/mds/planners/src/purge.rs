@@ -1,9 +1,11 @@
 //! Chooses the items of the trash that are purged early to make room on a full disk.
 //!
-//! A purge is final, so this counts only bytes that are certain to be freed. Disks count by layer.
-//! So an item is of no use while its layer has another snapshot that stays, or a clone that stays.
-//! Invariants: nothing is chosen unless it frees enough. Nothing is chosen that somebody asked to
-//! keep.
+//! A purge cannot be undone, so this counts only bytes that are certain to be freed. Disks report
+//! their usage per layer, so an item counts for nothing while its layer has another snapshot or a
+//! clone that stays.
+//!
+//! Invariants: nothing is chosen unless the choice frees enough. An item is never chosen if its
+//! retention is longer than the default, or if its volume has its own retention.
 
 use ogee_common::id::LayerId;
 use ogee_mds_machine::Step;
@@ -15,7 +17,7 @@ use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_mds_machine::volumes::trash::{TrashEntry, TrashItems, hours_of};
 use ogee_mds_machine::{layers, mirrors};
 
-/// Items that free a part of a layer if they all go.
+/// A set of trash items, and the bytes of one layer that purging all of them would free.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PurgeOffer {
     pub items: TrashItems,
@@ -33,7 +35,8 @@ pub fn layers_of(tx: &Tx<'_>, entry: TrashEntry) -> Step<Vec<LayerId>> {
     Ok(ancestry.iter().map(|parent| parent.layer).chain([own]).collect())
 }
 
-/// Collects the items that hold something. Each method returns whether nothing else holds it.
+/// Collects the trash items that keep a layer's data alive. Each method returns `false` if
+/// something that may not be purged keeps that data too.
 struct Holders<'a> {
     tx: &'a Tx<'a>,
     default_keep_ms: u64,
@@ -59,7 +62,8 @@ impl Holders<'_> {
     fn add_snapshots(&mut self, layer: LayerId) -> Step<bool> {
         for (at, LayerSnapshotRow(id)) in self.tx.under::<LayerSnapshotRow>(&layer)? {
             let row: SnapshotRow = self.tx.expect(&id)?;
-            // The purge of a volume ends its mirror.
+            // A snapshot that a mirror holds is released only by purging its volume, which ends the
+            // mirror.
             let is_mirrored = mirrors::is_pinned(self.tx, row.volume, id)?;
             if !row.hidden
                 || is_mirrored && !self.add_item(TrashEntry::Volume(row.volume))?
@@ -77,8 +81,9 @@ impl Holders<'_> {
     }
 }
 
-/// What the trash can free of a layer that has so many bytes on the disk: `newest_bytes` that its
-/// newest seq reads, and `older_bytes` that only snapshots read.
+/// The trash items whose purge would free space of `layer`, or `None` if there are none. The layer
+/// has `newest_bytes` on the disk that its newest seq reads, and `older_bytes` that only snapshots
+/// read.
 pub fn offer(
     tx: &Tx<'_>,
     layer: LayerId,
@@ -95,7 +100,9 @@ pub fn offer(
     Ok((bytes > 0 && !items.is_empty()).then_some(PurgeOffer { items, bytes }))
 }
 
-/// The oldest offers that free `lacking_bytes`, without those that are not needed for that.
+/// Combines offers that together free at least `lacking_bytes`, and prefers the oldest. It drops
+/// each offer that is not needed, newest first. Returns `None` if nothing is lacking or all offers
+/// together are not enough.
 pub fn choose(mut offers: Vec<PurgeOffer>, lacking_bytes: u64) -> Option<PurgeOffer> {
     let mut bytes: u64 = offers.iter().map(|offer| offer.bytes).sum();
     if lacking_bytes == 0 || bytes < lacking_bytes {

@@ -74,7 +74,8 @@ impl Moves {
             };
             tracing::warn!(target: "controlpath", chunkserver = %id, out = reason.is_some(), "a chunkserver is given up or taken back");
             match self.core.propose(Command::SetOut { chunkserver: id, reason }).await {
-                // The view is still true, so the rebuilds of other disks can continue.
+                // The refused command changed nothing, so the view is still valid and the rebuilds
+                // of other disks can continue.
                 Err(error @ CallError::Refused(_)) => {
                     result = Err(error);
                     continue;
@@ -85,7 +86,8 @@ impl Moves {
                 known.out = reason.is_some();
             }
         }
-        // After the loss of a zone, planning tries every disk for every copyset.
+        // Plan on a blocking thread, because after the loss of a zone it tries every disk for every
+        // copyset.
         let planning = sim::spawn_blocking(move || {
             let mut actions = view.plan();
             if actions.is_empty() {
@@ -96,7 +98,8 @@ impl Moves {
         });
         let (view, actions, growth) = planning.await.map_err(|_| CallError::Ending)?;
         let limit = self.core.row::<RebalanceLimitRow>(&())?;
-        // Lift it for all moves, because rebuilds may wait for their slots.
+        // While any copyset lacks replicas, lift the limit for all moves, because rebuilds may be
+        // waiting for their slots.
         let limit = limit.filter(|_| !view.lacks_replicas()).map_or(0, |row| row.0);
         let moves = (view.moves.len() + actions.len()).max(1);
         self.memory.limit.store(limit / moves as u64, Ordering::Relaxed);
@@ -169,11 +172,12 @@ impl Moves {
         Ok(())
     }
 
-    /// Whether the staying replicas are a majority that has reported in good health since the move
-    /// began. The planner cannot know that: a chunkserver counts as up for seconds after its death,
-    /// and after the start of the MDS.
+    /// Whether the remaining replicas form a majority that has reported good health since the move
+    /// began. The planner cannot know that, because a chunkserver counts as up for some seconds
+    /// after it has died, and after the MDS has started.
     fn majority_outlived(&self, id: CopysetId, voters: &[ReplicaRow], moving: &MoveRow) -> bool {
-        // The date in the row may come from another host's clock.
+        // Measure the move's age locally, because the date in the row may come from another host's
+        // clock.
         let new = (moving.added.map(|added| added.replica), clock::now());
         let seen = self.memory.seen.lock().get(&id).copied();
         let seen = seen.filter(|(replica, _)| *replica == new.0).unwrap_or(new);
@@ -205,7 +209,8 @@ impl Moves {
         let mut rebuilt: BTreeSet<(u32, u64)> = BTreeSet::new();
         for (copyset, row) in hosted {
             let voters = placement::voters(tx, *copyset, row)?;
-            // For a rebuild in place, the old replica is deleted first. It may be the last copy.
+            // A rebuild in place deletes the old replica first, and that may be the last copy. So
+            // wait until a majority of the others has proved to be alive.
             let must_wait = |moving: &MoveRow| {
                 moving.target() == Some(id)
                     && r.held.iter().any(|held| Some(ReplicaId(held.replica)) == moving.removed)
@@ -279,7 +284,8 @@ impl Moves {
             }
         }
         if !r.out {
-            // All errors go first, or any of them could mark the drive out again at once.
+            // Clear the errors of all its chunkservers first, or any of them could mark the drive
+            // out again at once.
             for &id in &all {
                 self.core.propose(Command::Disk(DiskCommand::ClearErrors { id })).await?;
             }
@@ -458,7 +464,8 @@ fn settled(
     let voters: BTreeSet<ReplicaId> = report.voters.iter().map(|v| ReplicaId(*v)).collect();
     let old: BTreeSet<ReplicaId> = row.replicas.iter().map(|r| r.replica).collect();
     let Some(ReplicaRow { replica: added, .. }) = moving.added else {
-        // A late report from before the group grew would look the same, but for its epoch.
+        // Check the epoch too, because a late report from before the group grew would show the same
+        // voters.
         let conf_epoch = row.conf_epoch;
         let removed = *old.difference(&voters).next()?;
         let one_left = voters.is_subset(&old) && voters.len() + 1 == old.len();

@@ -1,8 +1,11 @@
-//! Purges trash before its time, if that gives a full disk room again.
+//! Purges items of the trash before their retention expires, if that frees enough space on a full
+//! disk.
 //!
-//! A purge is final, so every doubt keeps the trash. Invariants: the disk is up, stays in its pool,
-//! and gets no room in another way. It was counted after it became full and after the last purge.
-//! [`ogee_mds_planners::purge`] chooses the items.
+//! A purge cannot be undone, so in any doubt the trash is kept.
+//!
+//! Invariants: a purge happens only for a disk that is up, stays in its pool, and is not about to
+//! get space in another way. Its usage must have been measured after it became full and after the
+//! last purge. [`ogee_mds_planners::purge`] chooses the items.
 
 use crate::call::error::Result;
 use crate::core::Core;
@@ -30,9 +33,10 @@ const ITEMS_MAX: usize = 1024;
 /// What the leader remembers of disks that lack space.
 #[derive(Debug, Default)]
 pub(super) struct FullDisks {
-    /// For each full disk, the moment after which it must have been counted.
+    /// For each full disk, the time after which its usage must have been measured to be valid.
     since: Mutex<BTreeMap<ChunkserverId, Instant>>,
-    /// If other files take more than this, they have eaten what the last purge freed.
+    /// For each disk, a limit on the size of foreign files. Above it, they have consumed what the
+    /// last purge freed, so purging more would not help.
     other_bytes_max: Mutex<BTreeMap<ChunkserverId, u64>>,
 }
 
@@ -47,7 +51,7 @@ impl FullDisks {
     }
 }
 
-/// One look at the full disks.
+/// One check of the full disks.
 pub(super) struct EarlyPurge<'a> {
     pub(super) core: &'a Core,
     pub(super) live: &'a Liveness,
@@ -58,7 +62,8 @@ pub(super) struct EarlyPurge<'a> {
 }
 
 impl EarlyPurge<'_> {
-    /// Looks at the disk that has waited longest. A purge for it may relieve others too.
+    /// Checks the full disk that has waited longest, and purges items for it if that helps. The
+    /// purge may relieve other disks too.
     pub(super) async fn run(&self) -> Result<()> {
         let mut waiting: Vec<_> =
             self.disks.since.lock().iter().map(|(id, at)| (*at, *id)).collect();
@@ -70,7 +75,8 @@ impl EarlyPurge<'_> {
         self.disks.since.lock().insert(id, clock::now());
         let offers = self.offers(&contents).await?;
 
-        // A new leader does not know yet which replicas are behind.
+        // Require the disk to have been up for a while, because a new leader does not yet know
+        // which replicas are behind.
         let is_steady = self.live.steady(STEADY_FOR).contains(&id);
         let vitals = self.live.vitals(id).0.filter(|vitals| vitals.full && is_steady);
         let Some(vitals) = vitals else { return Ok(()) };
@@ -86,7 +92,8 @@ impl EarlyPurge<'_> {
         let Some(PurgeOffer { items, bytes }) = purge::choose(offers, lacking) else {
             return Ok(());
         };
-        // Before the proposal, whose answer may be lost.
+        // Invalidate all measurements before proposing, because the purge may take effect even if
+        // its reply is lost.
         self.disks.since.lock().clear();
         self.disks.other_bytes_max.lock().insert(id, other_bytes + bytes / 2);
         let items = items.into_iter().take(ITEMS_MAX).collect();
@@ -118,8 +125,9 @@ impl EarlyPurge<'_> {
         Ok(offers)
     }
 
-    /// The bytes that the disk's replicas gain when they catch up. `None` if that is unknown, if
-    /// room is on its way, or if a copyset could not carry out a deletion.
+    /// By how many bytes the disk's replicas will grow when they catch up; it may be negative.
+    /// Returns `None`, so that nothing is purged, if that is unknown, if space is about to be freed
+    /// anyway, or if a copyset could not carry out a deletion.
     fn pending_growth(&self, tx: &Tx<'_>, id: ChunkserverId) -> Step<Option<i64>> {
         if tx.has::<OutRow>(&id)? {
             return Ok(None);
@@ -139,7 +147,7 @@ impl EarlyPurge<'_> {
             if leaves || deletes || 2 * current.count() <= voters.len() {
                 return Ok(None);
             }
-            // Seconds of lag may be gigabytes.
+            // Count any replica that lags, because a few seconds of lag may be gigabytes.
             if !self.live.replica_facts(own).is_some_and(|facts| facts.can_lead()) {
                 match growth_bytes(self.live, self.spaces, copyset, &row, own) {
                     Some(bytes) => sum += bytes,

@@ -1,6 +1,6 @@
-//! Calls about the trash, and the leader task that empties it.
+//! The RPC handlers for the trash, and the leader task that purges expired items.
 //!
-//! A wall clock can be wrong, and a purge is final. So items expire by the trash clock of
+//! A wall clock can be wrong, and a purge cannot be undone. So items expire by the trash clock of
 //! [`ogee_mds_machine::volumes::trash`], and dates are only for display.
 
 use super::early_purge::{EarlyPurge, FullDisks};
@@ -51,7 +51,8 @@ pub(crate) struct TrashTimers {
     /// A value of the trash clock, and when this process first saw it.
     observed: Mutex<Option<(u64, Instant)>>,
     full_disks: FullDisks,
-    /// When the tenants' parts were last measured. Held meanwhile, so results stay in order.
+    /// When each tenant's trash usage was last measured. The lock is held during a measurement, so
+    /// that results are recorded in order.
     measured: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -74,8 +75,9 @@ impl TrashTimers {
     }
 }
 
-/// The date at which an item will expire, by this host's wall clock. It stays the date promised at
-/// the deletion while that is about right, so that it does not change with every listing.
+/// The date at which an item will expire, by this host's wall clock. It returns the date that was
+/// announced at the deletion for as long as that is about right, so that the date does not change
+/// with every listing.
 fn expiry_unix_ms(retention: Retention, now_ms: u64) -> u64 {
     let promised = retention.deleted_unix_ms.saturating_add(retention.keep_ms);
     let expected = clock::unix_ms().saturating_add(retention.left_ms(now_ms));
@@ -94,7 +96,7 @@ fn everything(tx: &Tx<'_>) -> Step<Vec<(Retention, TrashEntry)>> {
     Ok(all)
 }
 
-/// The tenant of an item, and how often its pool stores each byte.
+/// The tenant of an item, and the replica count of its pool.
 fn tenant_and_replicas(tx: &Tx<'_>, entry: TrashEntry) -> Step<Option<(String, u64)>> {
     let Some((_, volume)) = entry.find(tx)? else { return Ok(None) };
     let row: VolumeRow = tx.expect(&volume)?;
@@ -278,7 +280,8 @@ impl Trash {
         let command = if r.volume != 0 {
             let path =
                 if r.name.is_empty() { String::new() } else { names::path("new path", &r.name)? };
-            // A restore deletes such a volume permanently, also when a tenant has started it.
+            // Refuse a staging name, because a restore permanently deletes a volume with that name,
+            // even if a tenant started the restore.
             let wanted = "names that end in .restoring are for restores, and policies skip them";
             names::require(!ogee_common::name::is_staging(&path), "new path", wanted)?;
             TrashCommand::RecoverVolume { volume: VolumeId(r.volume), path }
@@ -307,7 +310,7 @@ impl Trash {
         Ok(mds::Empty {})
     }
 
-    /// Records each tenant's part of the trash, if the last time is long enough ago.
+    /// Measures and records each tenant's trash usage, at most once per `POLL_INTERVAL`.
     pub(crate) async fn measure_if_due(&self) -> Result<()> {
         let mut last = self.memory.measured.lock().await;
         if last.is_some_and(|at| at.elapsed() < POLL_INTERVAL) {
@@ -316,7 +319,8 @@ impl Trash {
         *last = Some(clock::now());
         let all = self.core.read(everything)?;
         let is_asking = self.usage.spaces.questions().is_some_and(|it| !it.list.is_empty());
-        // This pass also renews the questions to the disks.
+        // This call also updates the list of snapshots that the disks measure, so it runs even for
+        // an empty trash while that list is not empty.
         let held =
             if is_asking || !all.is_empty() { self.usage.held_by_trash().await? } else { None };
         let mut measured: BTreeMap<String, TrashUsage> = BTreeMap::new();
@@ -332,7 +336,7 @@ impl Trash {
         let mut changed = BTreeMap::new();
         for (tenant, row) in self.core.rows::<TenantRow>()? {
             let mut usage = measured.remove(&tenant).unwrap_or_default();
-            // A new leader has no counts yet.
+            // A new leader has no usage reports yet, so keep the recorded value.
             if held.is_none() && usage.items > 0 {
                 usage.bytes = row.trash.bytes;
             }
@@ -344,7 +348,7 @@ impl Trash {
         Ok(())
     }
 
-    /// Advances the trash clock if that is due, and returns what it showed before.
+    /// Advances the trash clock if a tick is due, and returns its value from before the tick.
     async fn tick_trash_clock(&self) -> Result<u64> {
         let from_ms = self.core.read(ogee_mds_machine::volumes::trash_clock_ms)?;
         let by_ms = self.memory.observe(from_ms);
@@ -383,7 +387,8 @@ impl Trash {
             };
             return purge.run().await;
         }
-        // One bad item must not keep the others.
+        // Continue after an error, so that one item that cannot be purged does not block the
+        // others.
         let mut result = Ok(());
         for (retention, entry) in due.into_iter().take(PURGED_MAX) {
             let items = [(retention.order, entry)].into();
@@ -404,7 +409,8 @@ impl Trash {
         let path = names::path("path", &r.path)?;
         let name = names::existing_snapshot(&r.name)?;
         self.core.lead().await?;
-        // The first attempt may have removed the last trace of a deleted volume.
+        // Recognise a retry before looking up the volume, because the first attempt may have
+        // removed the last row of a deleted volume.
         if self.core.answered(id)?.is_some() {
             return Ok(mds::Empty {});
         }

@@ -14,7 +14,8 @@ pub(crate) fn mark(tx: &mut Tx<'_>, layer: LayerId, size_bytes: u64) -> Step<()>
     Ok(())
 }
 
-/// Like [`mark`], for a writer. Fails with `Fenced` if a salvage has ended its attach meanwhile.
+/// Like [`mark`], for the head of a volume that is attached with `epoch`. Fails with `Fenced` if a
+/// salvage has ended that attach meanwhile.
 pub(crate) fn mark_head(tx: &mut Tx<'_>, volume: VolumeId, epoch: AttachEpoch) -> Step<()> {
     let row = attach::current(tx, volume, epoch)?;
     if volumes::backup_below(tx, row.layer)?.is_some() || tx.has::<FilledRow>(&row.layer)? {

@@ -30,8 +30,9 @@ use crate::{Step, layers, volumes};
 use ogee_common::id::{LayerId, VolumeId};
 use std::collections::BTreeSet;
 
-/// The layers that a volume's flatten covers: its head, and those that lie on another volume. After
-/// a rollback these differ, and the older snapshots would still read through the volume's source.
+/// The layers that a volume's flatten covers: its head, and its layers whose parent belongs to
+/// another volume. After a rollback these differ, and flattening only the head would leave older
+/// snapshots dependent on the source volume.
 fn layers_of(tx: &Tx<'_>, id: VolumeId, volume: &VolumeRow) -> Step<BTreeSet<LayerId>> {
     let mut covered = BTreeSet::from([volume.layer]);
     if volume.layer == volume.first_layer {

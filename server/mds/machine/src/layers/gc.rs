@@ -75,7 +75,9 @@ pub fn finish_flatten(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
             layer.segments += 1;
         }
     }
-    // A salvage repeats the flatten. It may have missed that of a deleted ancestor too.
+    // Remember the former ancestry, so that a salvage can repeat the flatten. Include that of the
+    // oldest ancestor, because the copyset may also have lost the flatten of that layer, which may
+    // be deleted by then.
     let mut chain = layers::ancestry(tx, &layer)?;
     let bottom = chain.last().unwrap_or(&parent).layer;
     if let Some(filled) = filled::nearest(tx, id)? {
@@ -99,15 +101,17 @@ pub fn order(tx: &mut Tx<'_>, id: LayerId, kind: TaskKind, effect: TaskEffect) -
     create_task(tx, id, kind, effect, &copysets).map(drop)
 }
 
-/// Moves a head past the seqs that a metadata recovery may have forgotten: a client, a reader or a
-/// backup may still hold one. Call this before giving out its seq. The caller writes `layer`.
+/// Advances a head's seq past those that a metadata recovery may have forgotten, because a client,
+/// a reader or a backup may still use one of them. Call this before giving out the seq. The caller
+/// must store `layer`.
 pub fn skip_lost_seqs(tx: &mut Tx<'_>, id: LayerId, layer: &mut LayerRow) -> Step<()> {
     let next = layer.salvaged_at;
     if next <= layer.seq {
         return Ok(());
     }
-    // Copysets keep overwritten data for every seq that is not merged. A client that still writes
-    // with a skipped seq does no harm: a copyset refuses it once a newer version exists.
+    // Merge the skipped seqs, because copysets keep overwritten data for every seq that is not
+    // merged. A client that still writes with a skipped seq does no harm, because a copyset refuses
+    // it once a newer version exists.
     let [after, seq] = [layer.seq.0 - 1, next.0 - 1].map(VolumeSeq);
     layer.seq = next;
     order(tx, id, TaskKind::DropVersion { after, seq, next }, TaskEffect::None)
@@ -129,8 +133,8 @@ pub(crate) fn refuse_readers(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     order(tx, id, TaskKind::Seal(SEALED_PERMANENTLY), TaskEffect::ReadersRefused)
 }
 
-/// Frees a former head's data after its newest snapshot, which is unreachable. Call this after
-/// creating the seal that refuses its last writer and readers.
+/// Frees the data that a former head received after its newest snapshot, which nothing can read any
+/// more. Call this after creating the seal that refuses its last writer and readers.
 pub(crate) fn free_unread(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     let Some(layer) = layers::former_head(tx, id)?.filter(|l| l.snapshots > 0) else {
         return Ok(());
@@ -180,7 +184,7 @@ pub(crate) fn join_parent(
     put_snapshot(tx, id, &snapshot)
 }
 
-/// Gives a layer to another volume. The caller does the same with its snapshots, if it has any.
+/// Transfers a layer to another volume. The caller must transfer its snapshots too.
 pub(crate) fn change_volume(tx: &mut Tx<'_>, id: LayerId, volume: VolumeId) -> Step<()> {
     let layer: LayerRow = tx.expect(&id)?;
     if let Some(parent) = layer.parent {
@@ -306,8 +310,8 @@ pub fn forget_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow)
 pub fn remove_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<()> {
     let mut layer = forget_snapshot(tx, id, row)?;
     if row.state == SnapshotState::Confirming && row.consistency == Consistency::Quiesced {
-        // The client may not know the new seq. After the merge, newer versions would shadow
-        // anything that it writes with the old one.
+        // Seal the layer, because the client may not know the new seq. After the merge, newer
+        // versions would hide anything that it writes with the old one.
         seal_layer(tx, &mut layer, id, &mut row.clone())?;
     }
     tx.put(&row.layer, &layer);

@@ -10,7 +10,7 @@
 //!
 //! **Lifetime.** A layer lives while it is a head or has a snapshot row. Every child refers to a
 //! snapshot row, which may be hidden. An unused layer releases its parent at once. A task deletes
-//! its chunks in every copyset that may hold some, and then its rows. **INV** no rows of a layer
+//! its chunks in every copyset that may hold some, and then its rows. **INV:** no rows of a layer
 //! remain after that task. Its id joins a span of deleted ids, by which copysets merge their
 //! tombstones (`docs/internals/tombstones.md`).
 
@@ -132,7 +132,7 @@ pub fn copysets(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<BTreeSet<Cop
                 visible.flat_map(|(_, row)| &row.copysets).filter(|id| !lost.contains(*id)),
             );
             match page.last() {
-                // Once the whole pool is in, no further row can add anything.
+                // Stop once all copysets of the pool are found, because no further row can add one.
                 Some((key, _)) if found.len() < all => after = Some(*key),
                 _ => break,
             }
@@ -210,8 +210,9 @@ fn children_count(snapshot: &mut SnapshotRow, volume: VolumeId) -> &mut u32 {
     if snapshot.volume == volume { &mut snapshot.rollbacks } else { &mut snapshot.clones }
 }
 
-/// The first `limit` spans of deleted layers that end at or after `from`. An id that merely has no
-/// row is in none: after a recovery, it may be a layer that the metadata does not know.
+/// The first `limit` spans of deleted layers that end at or after `from`. A layer id does not count
+/// as deleted merely because it has no row: after a metadata recovery, it may belong to a layer
+/// that the metadata does not know.
 pub fn deleted(tx: &Tx<'_>, from: LayerId, limit: usize) -> Step<Vec<RangeInclusive<LayerId>>> {
     let after = from.0.checked_sub(1).map(LayerId);
     let rows = tx.scan::<DeletedLayersRow>(&(), after.as_ref(), limit)?;

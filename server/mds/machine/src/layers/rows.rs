@@ -7,16 +7,17 @@ use ogee_common::id::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The permission for one switch, and the writer that the volume had when it was given.
+/// The permission for one switch of a pool move, and the writer that the volume had when it was
+/// given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
-    /// Random.
+    /// A random number that identifies this hold.
     pub token: u64,
     pub epoch: AttachEpoch,
     pub attached: Option<AttachEpoch>,
 }
 
-/// Where a layer's unwritten blocks are read.
+/// The layer and seq from which a layer reads the pages that it has not written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ParentRef {
     pub layer: LayerId,
@@ -56,7 +57,8 @@ pub struct LayerRow {
     /// Its seq at the last salvage that may have changed its snapshots; 0 if there was none.
     /// A metadata recovery sets it above `seq`: see [`crate::layers::gc::skip_lost_seqs`].
     pub salvaged_at: VolumeSeq,
-    /// The first of the heads that this one continues through pool moves.
+    /// The volume's head layer from before its first pool move. `None` if this layer did not come
+    /// from a pool move.
     pub lineage: Option<LayerId>,
     pub hold: Option<Hold>,
 }
@@ -127,7 +129,8 @@ pub enum TaskEffect {
     LayerGone,
     /// The layer drops its parent.
     Flattened,
-    /// Live reads of a former head are now refused. Only an attach after a pool move waits.
+    /// Live reads of a former head are now refused. Only an attach after a pool move waits for
+    /// this.
     ReadersRefused,
 }
 
@@ -153,7 +156,7 @@ pub struct FlattenRow {
     pub started_unix_ms: u64,
 }
 
-/// What a layer read through before it was flattened, nearest first.
+/// The ancestry that a layer had before it was flattened, nearest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerAncestryRow(pub Vec<ParentRef>);
 
@@ -168,8 +171,8 @@ pub struct FilledRow {
     /// The layer that has the mark: this one, or an ancestor from before a flatten.
     pub origin: LayerId,
     pub size_bytes: u64,
-    /// Those that were told to record the mark.
+    /// The copysets that were ordered to record the mark.
     pub copysets: BTreeSet<CopysetId>,
-    /// One of them may have lost entries since.
+    /// Whether one of those copysets may have lost log entries since then.
     pub went_back: bool,
 }

@@ -7,11 +7,11 @@
 //! - But seals, which guests wait for, and deletions do not wait for slow merges. A flatten takes
 //!   even longer; it runs alongside the other tasks and yields to them.
 //!
-//! **INV: each copyset deletes a layer before anything that the layer reads through.** A deletion
-//! releases the parent at once, so the parent's versions may be merged or deleted too. Readers of
-//! the layer are refused only once it is gone; until then they would read zeros in place of the
-//! parent's data. A parent is older than its children, so merges and deletions wait for earlier
-//! deletions of younger layers.
+//! **INV: each copyset deletes a layer before anything that the layer reads through.** In the
+//! metadata, a deletion releases the parent at once, so the parent's versions may be merged or
+//! deleted too. But a copyset refuses readers of the layer only once it has deleted the layer. If
+//! the parent went first, they would read zeros in place of its data. A parent is older than its
+//! children, so merges and deletions wait for earlier deletions of younger layers.
 
 use crate::Step;
 use crate::layers::gc;
@@ -23,8 +23,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum tasks scanned per copyset and heartbeat.
 const TASKS_PER_COPYSET_MAX: usize = 512;
-/// Maximum tasks scanned per heartbeat for the seals and fences behind those. Thousands of busy
-/// mirrors may each have a few merges waiting.
+/// Maximum tasks scanned per heartbeat to find seals and fences beyond the per-copyset limit. It is
+/// large because thousands of busy mirrors may each have a few merges waiting.
 const TASKS_PER_HEARTBEAT_MAX: usize = 65_536;
 
 /// Records that a copyset finished a task. Ignores stale reports.
@@ -81,7 +81,7 @@ pub fn of_copyset_with(
     urgent: &mut UrgentTasks,
 ) -> Step<Vec<(u64, TaskRow)>> {
     if tx.has::<SalvageRow>(&copyset)? {
-        // It has to repeat earlier tasks first.
+        // A copyset that is being salvaged must first repeat its earlier tasks.
         return Ok(vec![]);
     }
     let mut sealed = BTreeSet::new();
@@ -117,8 +117,9 @@ pub fn of_copyset_with(
     Ok(tasks)
 }
 
-/// The volumes whose snapshots are deleted faster than the chunkservers merge them. Whoever takes
-/// and deletes snapshots all the time must wait for these, or the queues grow without bound.
+/// The volumes whose snapshots are deleted faster than the chunkservers merge them. Anything that
+/// takes and deletes snapshots periodically must wait for these volumes, or the task queues grow
+/// without bound.
 pub fn behind_with_merges(tx: &Tx<'_>) -> Step<BTreeSet<VolumeId>> {
     const PENDING_MAX: usize = 3;
     let mut pending: BTreeMap<LayerId, usize> = BTreeMap::new();

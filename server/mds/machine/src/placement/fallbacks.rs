@@ -13,7 +13,8 @@ pub(crate) fn retire(tx: &mut Tx<'_>, copyset: CopysetId, gone: ReplicaRow) {
     tx.put(&(copyset, gone.replica), &RetiredRow { chunkserver: gone.chunkserver });
 }
 
-/// Retires the replicas from before a salvage, or keeps them as fallbacks.
+/// Retires the replicas from before a salvage. While the copyset has only its survivor, they are
+/// kept as fallbacks where possible, in case the survivor is lost too.
 pub(crate) fn release_former(
     tx: &mut Tx<'_>,
     copyset: CopysetId,
@@ -22,7 +23,8 @@ pub(crate) fn release_former(
     let row: CopysetRow = tx.expect(&copyset)?;
     let is_alone = row.replicas.len() == 1 && tx.expect::<PoolRow>(&row.pool)?.replicas > 1;
     for old in former {
-        // A disk holds only one replica of a copyset.
+        // A fallback must go if its disk is to host a current replica, because a disk holds only
+        // one replica of a copyset.
         let is_in_the_way = tx.has::<HostedRow>(&(old.chunkserver, copyset))?;
         let exists = old.created && !tx.has::<LostChunkserverRow>(&old.chunkserver)?;
         if is_alone && exists && !is_in_the_way {

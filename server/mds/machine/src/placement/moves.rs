@@ -14,8 +14,8 @@
 //! - The new replica gets a fresh id (INV) and is created empty only once.
 //! - A copyset's row changes only after its Raft group commits the new membership. So a chunkserver
 //!   that is in neither the row nor the move holds no needed data.
-//! - A replica that leaves is marked retired. No other may be deleted (INV: unknown is not
-//!   garbage).
+//! - A replica that leaves is marked as retired, and only retired replicas may be deleted (INV:
+//!   unknown is not garbage).
 //! - Every command carries its preconditions and has no effect if they no longer hold.
 
 use crate::chunkservers::rows::{ChunkserverRow, DiskRow, ScrubOrderRow};
@@ -81,8 +81,8 @@ pub fn check_removal(tx: &Tx<'_>, id: ChunkserverId) -> Step<bool> {
     Ok(true)
 }
 
-/// Forgets a chunkserver. If its disk returns, it gets the same id, and is out. Fails like
-/// [`check_removal`].
+/// Removes a chunkserver from the metadata. If its disk returns, it gets the same id and is marked
+/// out. Fails like [`check_removal`].
 pub fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step {
     check_removal(tx, id)?;
     tx.delete::<OutRow>(&id);
@@ -92,9 +92,9 @@ pub fn remove_chunkserver(tx: &mut Tx<'_>, id: ChunkserverId) -> Step {
     Ok(CommandOutcome::Done)
 }
 
-/// Begins to add a replica on `to`, in the place of `removed` if there is one. `conf_epoch` is the
-/// copyset's when the move was planned. Fails with `Unavailable` when the copyset, its pool or the
-/// chunkservers changed meanwhile.
+/// Begins to add a replica on `to`, which replaces `removed` if that is given. `conf_epoch` is the
+/// copyset's epoch at the time when the move was planned. Fails with `Unavailable` if the copyset,
+/// its pool or the chunkservers have changed since.
 pub fn start(
     tx: &mut Tx<'_>,
     copyset: CopysetId,
@@ -132,8 +132,8 @@ pub fn start(
     Ok(CommandOutcome::Done)
 }
 
-/// Begins to remove a replica that the pool does not want, or names another one for the removal in
-/// progress. Fails like [`start`].
+/// Begins to remove a replica because the copyset has more than its pool requires, or chooses a
+/// different replica for a removal in progress. Fails like [`start`].
 pub(crate) fn start_removal(
     tx: &mut Tx<'_>,
     copyset: CopysetId,
@@ -155,7 +155,7 @@ pub(crate) fn start_removal(
     Ok(CommandOutcome::Done)
 }
 
-/// The new replica exists on its disk.
+/// Records that the new replica of a move exists on its disk.
 pub fn created(tx: &mut Tx<'_>, copyset: CopysetId, replica: ReplicaId) -> Step<()> {
     if let Some(mut row) = of(tx, copyset, replica)? {
         row.added = row.added.map(|added| ReplicaRow { created: true, ..added });
@@ -197,7 +197,8 @@ pub(crate) fn finish_removal(
     Ok(CommandOutcome::Done)
 }
 
-/// Gives the copyset's row the members after a move, and ends the move.
+/// Stores the members after a move in the copyset's row, retires the removed replica and ends the
+/// move.
 fn adopt(tx: &mut Tx<'_>, copyset: CopysetId, ended: &MoveRow) -> Step {
     let mut row: CopysetRow = tx.expect(&copyset)?;
     if let Some(gone) = row.replicas.iter().find(|r| Some(r.replica) == ended.removed) {
@@ -205,7 +206,8 @@ fn adopt(tx: &mut Tx<'_>, copyset: CopysetId, ended: &MoveRow) -> Step {
             tx.delete::<HostedRow>(&(gone.chunkserver, copyset));
         }
         fallbacks::retire(tx, copyset, *gone);
-        // The group had begun to remove it, so it could not use its grant.
+        // Drop a failover that names the removed replica. The group had already begun to remove it,
+        // so it could not use the term that it was granted.
         if placement::sole(tx, copyset)? == Some(gone.replica) {
             tx.delete::<FailoverRow>(&copyset);
         }

@@ -1,4 +1,5 @@
-//! The snapshots and the target that a move holds, and their release when its service task ends.
+//! Pins the snapshots that a pool move needs, and releases them and the target volume when its
+//! service task ends.
 
 use crate::access::rows::VolumeAccessRow;
 use crate::layers::gc;
@@ -17,14 +18,14 @@ pub(crate) fn pin(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step<()> {
     gc::put_snapshot(tx, id, &tx.expect(&id)?)
 }
 
-/// Deletes the snapshot if only its pin has kept it.
+/// Unpins a snapshot, and deletes it if only the pin has kept it alive.
 pub(crate) fn unpin(tx: &mut Tx<'_>, id: Option<VolumeSnapshotId>) -> Step<()> {
     let Some(id) = id else { return Ok(()) };
     tx.delete::<MovePinRow>(&id);
     snapshots::commands::reap(tx, id).map(drop)
 }
 
-/// Gives a target a new, empty head. Returns the old one, which the caller must leave.
+/// Gives a target a new, empty head layer. Returns the old head, which the caller must retire.
 pub(crate) fn empty_head(tx: &mut Tx<'_>, target: VolumeId) -> Step<LayerId> {
     let row: VolumeRow = tx.expect(&target)?;
     let layer = LayerId(tx.next_id(Counter::Layer)?);
@@ -49,12 +50,13 @@ pub(crate) fn forget(tx: &mut Tx<'_>, volume: VolumeId, row: &PoolMoveRow) -> St
     Ok(())
 }
 
-/// Deletes a target, except what clones read of it.
+/// Deletes a move's target volume, except for the data that clones read.
 pub(crate) fn purge_target(tx: &mut Tx<'_>, target: VolumeId) -> Step<()> {
     let own = pool_moves::layers_of(tx, target)?;
     let head = empty_head(tx, target)?;
     clones::leave_head(tx, head, false)?;
-    // Children first. A layer that goes as a whole needs no merge for each of its snapshots.
+    // Delete children first. A layer that is deleted as a whole needs no merge for each of its
+    // snapshots.
     for layer in own.into_iter().rev() {
         snapshots::commands::remove_all_if_unused(tx, layer)?;
     }
@@ -62,7 +64,7 @@ pub(crate) fn purge_target(tx: &mut Tx<'_>, target: VolumeId) -> Step<()> {
     deletion::purge(tx, target, u64::MAX)
 }
 
-/// Undoes the move of a task that ends, if it has one.
+/// Undoes the unfinished pool move of a service task that is ending, if it has one.
 pub(crate) fn task_ends(tx: &mut Tx<'_>, id: ServiceTaskId, task: &ServiceTaskRow) -> Step<()> {
     let Some((volume, row)) = pool_moves::of_task(tx, id, task)? else { return Ok(()) };
     forget(tx, volume, &row)?;

@@ -5,10 +5,12 @@
 //!     └───────────────────────────^
 //! ```
 //!
-//! Neither snapshots nor clones stand in the way. A deleted volume loses its name at once, and its
-//! own data when it is purged. Its id still leads to its snapshots. Invariants: every snapshot has
-//! a volume row, and every volume row has a head; that of a purged volume is empty. A purged volume
-//! has at least one snapshot, which may be hidden.
+//! Neither snapshots nor clones prevent a deletion. A deleted volume loses its name at once, and
+//! its own data when it is purged. Its snapshots remain reachable through its id.
+//!
+//! Invariants: every snapshot has a volume row, and every volume row has a head layer, which is
+//! empty for a purged volume. A purged volume keeps its row only while it has at least one
+//! snapshot, which may be hidden.
 
 use crate::access::rows::SharedRow;
 use crate::attach::taking;
@@ -39,9 +41,9 @@ impl VolumeRow {
     }
 }
 
-/// Deletes an empty folder, or a volume: into the trash if it has a `retention`, and with `takes`
-/// even if it is attached. Returns the volume's previous state. Fails with `NotFound`,
-/// `Attached` or `InUse`.
+/// Deletes an empty folder or a volume. The volume goes to the trash if `retention` is given, and
+/// is purged at once otherwise. With `takes`, it is deleted even if it is attached. Returns the
+/// volume's previous state. Fails with `NotFound`, `Attached` or `InUse`.
 pub fn delete(tx: &mut Tx<'_>, path: &str, takes: bool, retention: Option<Retention>) -> Step {
     if lifecycle::delete_folder(tx, path)? {
         return Ok(CommandOutcome::Done);
@@ -62,14 +64,14 @@ pub fn delete(tx: &mut Tx<'_>, path: &str, takes: bool, retention: Option<Retent
     Ok(CommandOutcome::Volume(Box::new(before)))
 }
 
-/// Stores a volume where no path leads to it.
+/// Stores a volume's row in the folder of deleted volumes, where no path leads to it.
 pub(crate) fn put_deleted(tx: &mut Tx<'_>, id: VolumeId, row: VolumeRow, name: String) {
     tx.put(&DELETED, &DirectoryRow { parent: ROOT, name: DELETED_NAME.to_owned() });
     tx.put(&id, &VolumeRow { directory: DELETED, name, ..row });
 }
 
-/// Frees all of a deleted volume that no snapshot and no clone needs. Its snapshots that entered
-/// the trash before `order` go with it.
+/// Frees all data of a deleted volume that no snapshot or clone needs. Its snapshots that entered
+/// the trash before `order` are purged with it.
 pub fn purge(tx: &mut Tx<'_>, id: VolumeId, order: u64) -> Step<()> {
     mirrors::ending::before_purge(tx, id)?;
     delete_policy_snapshots(tx, id)?;
@@ -95,8 +97,8 @@ pub fn purge(tx: &mut Tx<'_>, id: VolumeId, order: u64) -> Step<()> {
     Ok(())
 }
 
-/// Policies cover no deleted volume, so nothing else would ever delete these. One that somebody has
-/// shared stays.
+/// Deletes the snapshots that policies took of this volume, except shared ones. Policies do not
+/// cover deleted volumes, so nothing else would ever delete them.
 fn delete_policy_snapshots(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     for ((_, name), SnapshotNameRow(snapshot)) in tx.under::<SnapshotNameRow>(&id)? {
         if policy_of_snapshot(&name).is_some() && !tx.has::<SharedRow>(&snapshot)? {

@@ -9,13 +9,16 @@
 //! ```
 //!
 //! A volume in the trash has no name, so it cannot be looked up, read or attached. A snapshot in
-//! the trash is hidden. Invariants: trashing fails with the same errors as deleting. A purge
-//! never fails: what clones still read stays hidden until the last of them is gone. Everything
-//! that keeps data for the trash has a row here, so it is eventually purged.
+//! the trash is hidden.
 //!
-//! **No wall clock decides when an item expires.** The *trash clock* does. A leader that has seen
-//! one value of it for a while adds that time, measured monotonically. A tick names the value that
-//! it starts from, so no time counts twice. Only the first tick after a deletion can include time
+//! Invariants: moving an item to the trash fails with the same errors as deleting it. A purge never
+//! fails: data that clones still read stays hidden until the last of them is gone. Everything that
+//! keeps data for the trash has a row here, so it is eventually purged.
+//!
+//! **No wall clock decides when an item expires**, because a wrong clock would purge data early.
+//! Expiry uses the *trash clock*, a counter in the metadata. The leader advances it with a tick, by
+//! the monotonic time for which it has seen the current value. A tick names the value that it
+//! starts from, so no time is counted twice. Only the first tick after a deletion can include time
 //! from before it, and [`Retention::has_expired`] allows for that.
 
 use crate::cluster::events;
@@ -46,7 +49,8 @@ pub enum TrashEntry {
     Snapshot(VolumeSnapshotId),
 }
 
-/// Items by their [`Retention::order`]. An item that is restored and deleted again has a new one.
+/// Items by their [`Retention::order`]. An item that is recovered and deleted again gets a new
+/// order number, so that an outdated eviction does not match it.
 pub type TrashItems = BTreeMap<u64, TrashEntry>;
 
 impl TrashEntry {
@@ -93,16 +97,15 @@ pub enum TrashCommand {
     SetTime { path: String, hours: Option<u32> },
     /// Advances the trash clock, if it still shows `from_ms`.
     Tick { from_ms: u64, by_ms: u64 },
-    /// Deletes items permanently without being asked, and records that as events. Their time is
-    /// over, or they make room on `full_disk`. Does nothing if one of them may no longer go.
+    /// Purges items automatically, and records that as events. Either their retention has expired,
+    /// or they make room on `full_disk`. Does nothing at all if any item no longer qualifies.
     Evict { items: TrashItems, full_disk: Option<ChunkserverId> },
 }
 
 /// Carries out a command.
 ///
 /// # Errors
-/// Those of the commands that delete at once; `NotFound`,
-/// `AlreadyExists`.
+/// The same as for immediate deletion, and also `NotFound` and `AlreadyExists`.
 pub fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step {
     match command {
         TrashCommand::TrashVolume { path, takes, keep_ms } => {
@@ -137,12 +140,14 @@ pub fn run(tx: &mut Tx<'_>, command: &TrashCommand, now_unix_ms: u64) -> Step {
 }
 
 impl Retention {
-    /// The time left when the trash clock shows `clock_ms`, exact to a tick.
+    /// The milliseconds of retention left when the trash clock shows `clock_ms`, accurate to one
+    /// tick.
     pub const fn left_ms(&self, clock_ms: u64) -> u64 {
         self.keep_ms.saturating_sub(clock_ms.saturating_sub(self.since_ms))
     }
 
-    /// Whether the item has certainly been in the trash for its whole time.
+    /// Whether the item has certainly been in the trash for its whole retention. It waits for one
+    /// extra tick, because the first tick may include time from before the deletion.
     pub const fn has_expired(&self, clock_ms: u64) -> bool {
         self.left_ms(clock_ms.saturating_sub(TICK_MS_MAX)) == 0
     }
@@ -151,7 +156,7 @@ impl Retention {
 /// Starts a retention for the volume at `path`. The volume's own setting overrides the command's,
 /// because the path may have named another volume when the command was proposed.
 fn time_in_trash(tx: &mut Tx<'_>, path: &str, now_unix_ms: u64, keep_ms: u64) -> Step<Retention> {
-    // The command itself reports a bad path.
+    // Ignore a bad path here, because the command itself reports it.
     let hours = match unless_refused(namespace::volume_even_if_deleted(tx, path))? {
         Some((id, _)) => hours_of(tx, id)?,
         None => None,
@@ -164,7 +169,7 @@ fn time_in_trash(tx: &mut Tx<'_>, path: &str, now_unix_ms: u64, keep_ms: u64) ->
     })
 }
 
-/// The volume's own trash time, if it has one.
+/// The volume's own retention in hours, if one is set.
 pub fn hours_of(tx: &Tx<'_>, volume: VolumeId) -> Step<Option<u32>> {
     Ok(tx.get::<TrashTimeRow>(&volume)?.map(|row| row.hours))
 }
@@ -216,7 +221,7 @@ pub(crate) fn keep_head(
         &NewSnapshot { volume, name: None, expected, consistency, now_unix_ms },
     )?;
     let CommandOutcome::Snapshot(kept) = made else { return Ok(None) };
-    // The id makes the name unique, and the cut keeps it a valid one.
+    // The id makes the name unique, and truncating `to` keeps it within the length limit.
     let name = format!("before-{to:.200}-{}", kept.id.0);
     let why = DeletedWhy::RolledBack { to: to.to_owned() };
     tx.put(&kept.id, &DeletedSnapshotRow { name: name.clone(), why, retention });
@@ -280,7 +285,8 @@ fn evict(
     };
     for (entry, name) in items.values().zip(names) {
         match *entry {
-            // No snapshot goes with it: each has its own time.
+            // Pass order 0, so that no snapshot in the trash is purged with the volume. Each has
+            // its own retention.
             TrashEntry::Volume(id) => {
                 deletion::purge(tx, id, 0)?;
                 tx.delete::<DeletedVolumeRow>(&id);
@@ -288,13 +294,15 @@ fn evict(
             TrashEntry::Snapshot(id) => drop(purge_snapshot(tx, id)?),
         }
         let deletion = RecordedDeletion::new(kind, format!("{name}: {why}"));
-        // A tenant's thousands of items share events, or they would push out the history.
+        // Many deletions share one event. Otherwise a tenant with thousands of items could push all
+        // other events out of the history.
         events::record_reported(tx, &deletion, now_unix_ms)?;
     }
     Ok(CommandOutcome::Done)
 }
 
-/// Idempotent.
+/// Purges a volume from the trash, with the snapshots that entered the trash before it. Does
+/// nothing if the volume is not there.
 fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step {
     if let Some(deleted) = tx.get::<DeletedVolumeRow>(&id)? {
         deletion::purge(tx, id, deleted.retention.order)?;
@@ -303,7 +311,8 @@ fn purge_volume(tx: &mut Tx<'_>, id: VolumeId) -> Step {
     Ok(CommandOutcome::Done)
 }
 
-/// Idempotent. Child layers keep the snapshot alive, as after an immediate deletion.
+/// Purges a snapshot from the trash, or does nothing if it is not there. Child layers keep its data
+/// alive, as after an immediate deletion.
 fn purge_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     if tx.has::<DeletedSnapshotRow>(&id)? {
         tx.delete::<DeletedSnapshotRow>(&id);
