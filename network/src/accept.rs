@@ -1,4 +1,4 @@
-//! What every listener does when it cannot accept a connection.
+//! The accept loop that all listeners share, which pauses and retries after a failure.
 
 use crate::net::is_new_refusal;
 use std::io;

@@ -11,13 +11,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// The largest setting, in microseconds. With more, heartbeats would keep an idle daemon polling.
+/// The largest setting, in microseconds. With a longer time, heartbeats alone would keep an idle
+/// daemon polling.
 pub const MICROS_MAX: u32 = 10_000;
 
 static MICROS: AtomicU32 = AtomicU32::new(0);
 
 thread_local! {
-    /// When this thread's polling task ends. That task owns the value.
+    /// The time at which this thread's polling task ends. The task owns the value, so this
+    /// reference dangles when no task runs.
     static DEADLINE: Mutex<Weak<Mutex<Instant>>> = const { Mutex::new(Weak::new()) };
 }
 
@@ -48,7 +50,8 @@ fn poll_until(end: Instant) {
             while clock::now() < *deadline.lock() {
                 // The runtime checks for events, but does not sleep while this task is ready.
                 tokio::task::yield_now().await;
-                // The thread that we wait for may need this very core.
+                // Yield to the OS too, because the thread that we are waiting for may need this
+                // core.
                 std::thread::yield_now();
             }
         });

@@ -1,8 +1,9 @@
-//! The memory that all data connections of one identity may take on a chunkserver (ADR 0047).
+//! Limits the memory that all data connections of one identity may use on a chunkserver (ADR 0047).
 //!
-//! Invariants: only that identity waits when it runs short. A connection that holds a part of the
-//! budget, and whose client moves no byte, is then closed. So a stopped process or a dead
-//! connection cannot stall the other guests of its host for long.
+//! Invariants: when an identity exhausts its budget, only that identity waits. During such a
+//! shortage, a connection is closed if it holds part of the budget and its client transfers no
+//! bytes. A stopped process or a dead connection therefore cannot stall the other guests of its
+//! host for long.
 
 use ogee_proto::limits::{CONNECTION_REPLY_BYTES_MAX, CONNECTION_REQUESTS_MAX};
 use std::pin::pin;
@@ -11,14 +12,14 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// An identity may take as much as so many connections.
+/// An identity's budget, as a multiple of one connection's budget.
 pub(crate) const IDENTITY_SHARES: usize = 4;
-/// During a shortage, a client that moves no byte for this long loses its connection.
+/// During a shortage, a connection is closed if its client transfers no bytes for this long.
 pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(3);
-/// How often a waiter says that it still waits.
+/// How often a waiting request signals the shortage to the identity's connections.
 const REMINDER_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A request takes these in this order, so this cannot deadlock.
+/// The resources in a budget. A request acquires them in this order, which prevents deadlocks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Resource {
     /// Bytes of large requests that have begun to arrive.
@@ -29,10 +30,10 @@ pub(crate) enum Resource {
     ReplyBytes,
 }
 
-/// Clones share the budget.
+/// The budget of one identity. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct IdentityBudget {
-    /// By [`Resource`].
+    /// The remaining amounts, indexed by [`Resource`].
     left: [Arc<Semaphore>; 3],
     shortage: Arc<Notify>,
 }
@@ -48,13 +49,13 @@ impl Default for IdentityBudget {
     }
 }
 
-/// Whether a served connection waits for its client.
+/// Tracks whether a served connection is blocked on its client.
 #[derive(Debug, Default)]
 pub(crate) struct ClientActivity {
     pub(crate) is_writing: AtomicBool,
-    /// In the middle of a large request.
+    /// Whether a large request is partly received.
     pub(crate) is_receiving: AtomicBool,
-    /// Set by each byte, in either direction.
+    /// Set whenever bytes are transferred, in either direction.
     pub(crate) has_moved: AtomicBool,
 }
 
@@ -63,7 +64,7 @@ impl IdentityBudget {
         self.left[what as usize].clone().try_acquire_many_owned(amount).ok()
     }
 
-    /// Waits in order of arrival.
+    /// Waits for `amount` of a resource. Waiters are served in order of arrival.
     pub(crate) async fn take(&self, what: Resource, amount: u32) -> OwnedSemaphorePermit {
         let mut taking = pin!(self.left[what as usize].clone().acquire_many_owned(amount));
         loop {
@@ -74,7 +75,8 @@ impl IdentityBudget {
         }
     }
 
-    /// Resolves when this connection must end, so that the others can continue.
+    /// Completes when this connection must be closed, because its client is stuck while other
+    /// connections of the identity wait for the budget.
     pub(crate) async fn held_up_by(&self, client: &ClientActivity) {
         loop {
             self.shortage.notified().await;

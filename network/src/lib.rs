@@ -1,7 +1,7 @@
-//! How Ogee's processes reach each other: TCP, TLS and relays ([`net`]), the connections of the
-//! data protocol ([`link`]), and the [`unix_socket`] of front ends.
+//! Connections between Ogee's processes: TCP, TLS and relays ([`net`]), the data protocol
+//! ([`link`]), and the [`unix_socket`] of front ends.
 //!
-//! Invariant: what a peer can make a process hold before it has proved its identity is limited.
+//! Invariant: a peer that has not yet authenticated can tie up only a bounded amount of resources.
 
 pub mod accept;
 pub mod busy_poll;

@@ -35,15 +35,16 @@ use tokio::io::{AsyncRead, AsyncWriteExt};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
 
-/// A larger request counts against the budget of its identity while it arrives.
+/// A request larger than this counts against its identity's budget while it is being received.
 const UNCOUNTED_BYTES_MAX: u32 = 64 << 10;
 /// Buffers given to one `writev`; the kernel takes at most 1,024.
 const IOV_MAX: usize = 256;
 /// The writer takes frames from its queue until it has this many bytes.
 const BATCH_BYTES: usize = 512 << 10;
-/// An abandoned request with a payload of this size is not sent, if it is still in the queue.
+/// A cancelled request with at least this much payload is dropped if it is still in the send queue.
 const WITHDRAWN_BYTES_MIN: usize = 4096;
-/// Timeout for connecting, including the hello. [`Network::slack`] is added to this and the next.
+/// Timeout for connecting, including the hello. [`Network::slack`] is added to this and to
+/// `SILENCE_MAX`.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// A client's connection closes if calls wait and no byte arrives for this long. Daemons wait twice
 /// as long, because their elections do not depend on it.
@@ -78,7 +79,7 @@ pub enum LinkError {
 
 type Result<T, E = LinkError> = std::result::Result<T, E>;
 
-/// What the unsent replies of a served connection may still take.
+/// The remaining budget for a served connection's unsent replies.
 #[derive(Debug)]
 struct ReplyBudget {
     requests: Arc<Semaphore>,
@@ -94,7 +95,7 @@ impl Default for ReplyBudget {
     }
 }
 
-/// A part of a connection's budget, and the same part of its identity's.
+/// A share of a connection's budget, together with the same share of its identity's budget.
 #[derive(Debug)]
 struct Permit {
     _own: Option<OwnedSemaphorePermit>,
@@ -105,7 +106,7 @@ struct Permit {
 #[derive(Debug)]
 struct QueuedFrame {
     frame: OutFrame,
-    /// The number of a request that is worth withdrawing.
+    /// The request's number, if it is large enough to be worth dropping when its caller cancels.
     withdrawable: Option<u64>,
     _permits: [Option<Permit>; 2],
 }
@@ -121,7 +122,7 @@ impl From<OutFrame> for QueuedFrame {
 struct SendQueue {
     frames: Mutex<VecDeque<QueuedFrame>>,
     budget: ReplyBudget,
-    /// Of a served client with a certificate.
+    /// The identity's budget, if this is the server side and the client has a certificate.
     shared: Option<IdentityBudget>,
     client: ClientActivity,
     wake: Notify,
@@ -140,7 +141,8 @@ impl SendQueue {
 
     fn close(&self) {
         self.closed.send_replace(true);
-        // Queued replies will never be written, so nobody may wait for their permits.
+        // Close the semaphores, because queued replies will never be written and release their
+        // permits.
         self.budget.requests.close();
         self.budget.bytes.close();
         self.wake.notify_one();
@@ -164,7 +166,7 @@ impl SendQueue {
         Some(Permit { _own: own, _shared: shared })
     }
 
-    /// `None` if the connection ends first. Boxed, because it is rare.
+    /// Waits for a permit. Returns `None` if the connection ends first. Boxed, because it is rare.
     fn wait_for(&self, what: Resource, amount: u32) -> BoxFuture<'_, Option<Permit>> {
         Box::pin(async move {
             let own = match self.own_budget(what) {
@@ -182,7 +184,8 @@ impl SendQueue {
         })
     }
 
-    /// Takes a permit for the task that reads. While that waits, nobody answers the client's pings.
+    /// Takes a permit for the task that reads requests. That task cannot answer pings while it
+    /// waits, so this sends unsolicited ping replies meanwhile.
     async fn take_for_reader(&self, what: Resource, amount: u32) -> Option<Permit> {
         if let Some(permit) = self.try_take(what, amount) {
             return Some(permit);
@@ -196,7 +199,8 @@ impl SendQueue {
         }
     }
 
-    /// Tells the client that this server lives, unless replies are about to.
+    /// Sends an unsolicited ping reply to show that the server is alive, unless other replies are
+    /// already queued.
     fn report_progress(&self) {
         if self.frames.lock().is_empty() {
             self.push(OutFrame::reply(Opcode::Ping, Status::Ok, 0, &[], Bytes::new()).into());
@@ -325,7 +329,8 @@ impl Calls {
         self.call(Opcode::Ping, &[], SmallVec::new())
     }
 
-    /// Returns when the connection is silent. An idle connection has no timer and no pings.
+    /// Pings the server while calls are pending, and returns if the connection falls silent. An
+    /// idle connection has no timer and no pings.
     async fn watch(self: &Arc<Self>, mut watchdog: Watchdog) {
         let mut seen = 0;
         loop {
@@ -364,7 +369,7 @@ struct LinkInner {
     addr: SocketAddr,
     process: u32,
     version: u16,
-    /// The futures of calls do not keep the link alive.
+    /// Closes the connection when the last link is dropped, even if futures of calls still exist.
     calls: CloseOnDrop,
 }
 
@@ -446,11 +451,11 @@ impl Link {
         self.calls().close();
     }
 
-    /// Resolves once the server has had all earlier requests for `limit`, and whatever it replied
-    /// in that time has arrived. So this is a timeout that leaves out all queues on the way. It
-    /// also resolves after the connection has ended.
+    /// Completes once the server has had all earlier requests for `limit`, and any reply that it
+    /// sent in that time has arrived. This is a timeout that excludes the time spent in queues on
+    /// the way. It also completes after the connection has ended.
     pub async fn overdue(&self, limit: Duration) {
-        // Most calls end before the first ping.
+        // Wait one tick before the first ping, because most calls finish sooner.
         for pause in [TICK, limit] {
             tokio::time::sleep(pause).await;
             let _ = self.calls().ping().await;
@@ -544,8 +549,8 @@ async fn read_replies(
     }
 }
 
-/// Answers one request. Dropping it without a reply answers [`Status::NotReady`], which
-/// leaves the outcome open.
+/// Answers one request. Dropping it without a reply answers [`Status::NotReady`], which tells the
+/// client that the outcome is unknown.
 #[derive(Debug)]
 pub struct Responder {
     queue: Arc<SendQueue>,
@@ -697,7 +702,7 @@ impl<'a, H: Handler> ConnectionGuard<'a, H> {
         let mut tasks = JoinSet::new();
         let writer = queue.clone();
         tasks.spawn(async move {
-            // However it ends, the connection is over.
+            // Ignore the result: the connection is closed whether or not writing failed.
             let _ = writer.run(write, |_| true).await;
             writer.close();
         });
@@ -717,7 +722,7 @@ impl<H: Handler> Drop for ConnectionGuard<'_, H> {
     fn drop(&mut self) {
         self.handler.closed();
         self.queue.close();
-        // A stalled request may keep the queue for long.
+        // Free the frames now, because a stalled request may keep the queue alive for a long time.
         self.queue.frames.lock().clear();
     }
 }
@@ -741,7 +746,7 @@ async fn serve_requests<H: Handler>(
         if permit.is_none() {
             return Ok(());
         }
-        // Many frames may come from one read.
+        // Yield to other tasks now and then, because one read may return many frames.
         tokio::task::coop::consume_budget().await;
         let opcode = frame.header.opcode;
         let request = frame.header.request;
@@ -763,7 +768,8 @@ async fn serve_requests<H: Handler>(
     }
 }
 
-/// A large request comes with a permit for its bytes. `None` if the connection ends.
+/// Reads the next request. A large request comes with a permit for its bytes. Returns `None` if the
+/// connection ends.
 async fn next_request(
     frames: &mut FrameReader<impl AsyncRead + Unpin>,
     queue: &SendQueue,

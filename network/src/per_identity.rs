@@ -1,10 +1,11 @@
-//! [`PerIdentity`]: what the connections or calls of one identity have in common (ADR 0047).
+//! [`PerIdentity`] holds state that all connections or calls of one identity share (ADR 0047).
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-/// A value for each identity, which lives as long as somebody holds it. With `()` it only counts.
+/// A value for each identity, which lives as long as it has holders. With `()`, it only counts the
+/// holders.
 #[derive(Debug, Default)]
 pub struct PerIdentity<V = ()>(Mutex<Table<V>>);
 
@@ -21,7 +22,8 @@ impl<V: Default> PerIdentity<V> {
         self.0.lock().hold(identity)
     }
 
-    /// The same, or `None` if the value has `holders_max` holders already. Each clone is a holder.
+    /// Like `hold`, but returns `None` if the value already has `holders_max` holders. Each clone
+    /// counts as a holder.
     pub fn hold_within(&self, identity: &str, holders_max: usize) -> Option<Arc<V>> {
         let mut table = self.0.lock();
         let holders = table.values.get(identity).map_or(0, Weak::strong_count);

@@ -1,6 +1,7 @@
 //! A [`BlockDevice`] of any type, so that the vhost-user and NBD servers are compiled only once.
 //!
-//! Invariant: every method is passed on, also those that have a default. Clippy checks that.
+//! Invariant: every method is forwarded, including those with a default implementation. A Clippy
+//! lint enforces this.
 
 use crate::block_device::{
     Arrival, BlockDevice, DeviceInfo, Extent, IoFuture, ReadData, SnapshotPosition,
@@ -11,7 +12,7 @@ use std::fmt;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// A device whose type is hidden. A call costs one indirection more, and no allocation.
+/// A type-erased `BlockDevice`. Each call costs one extra indirection and no allocation.
 #[derive(Clone)]
 pub struct AnyDevice(Arc<dyn DynDevice>);
 
@@ -30,7 +31,7 @@ impl fmt::Debug for AnyDevice {
 
 struct Typed<D>(D);
 
-/// Takes the methods that do not return `Self`.
+/// Generates the forwarding code for the methods that do not return `Self`.
 macro_rules! pass_on {
     ($(fn $name:ident(&self $(, $argument:ident: $kind:ty)*) $(-> $result:ty)?;)+) => {
         /// The dyn-compatible form of [`BlockDevice`].

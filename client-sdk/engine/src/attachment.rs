@@ -1,11 +1,12 @@
 //! State shared by the handles, the IO path and the control task of one open volume.
 //!
 //! Invariant: the identity of the attach (volume, layer, epoch, ancestry) never changes. Only the
-//! admission state (seq, lifecycle), the caches and the size do, and the size only grows. Sessions
-//! belong to the handles. A move to another pool replaces the whole (`volume/succession.rs`).
+//! admission state (seq, lifecycle), the caches and the size change, and the size only grows.
+//! Sessions belong to the handles. Moving the volume to another pool replaces the whole attachment
+//! (`volume/succession.rs`).
 //!
-//! Each module below holds one part of that state. None of them knows the whole, or sends a request
-//! to a copyset; [`crate::path`] does that.
+//! Each submodule holds one part of this state. The submodules do not depend on `Attachment` and
+//! send no requests to copysets; [`crate::path`] does that.
 
 pub(crate) mod abandoned;
 pub(crate) mod admission;
@@ -74,7 +75,8 @@ pub(crate) struct Attachment {
     pub(crate) stats: Arc<Stats>,
     /// Wakes the control task to ask the MDS for the current state.
     pub(crate) resubscribe: Arc<Notify>,
-    /// Whether the name led to other content when `volume/renew.rs` last got an answer.
+    /// Whether the volume's name referred to different content at the last successful check by
+    /// `volume/renew.rs`.
     pub(crate) is_replaced: AtomicBool,
     /// Keeps the volume in the reports to the MDS.
     reported: Mutex<Option<Arc<ReportedVolume>>>,
@@ -82,7 +84,8 @@ pub(crate) struct Attachment {
 }
 
 impl Attachment {
-    /// An attach of `size_bytes` whose requests carry `seq`, without limits or tasks.
+    /// Creates an attachment whose requests carry `seq`. It has no IO limits or background tasks
+    /// yet.
     pub(crate) fn new(
         cluster: Arc<ClusterState>,
         info: AttachInfo,
@@ -115,7 +118,8 @@ impl Attachment {
         })
     }
 
-    /// Takes over what users and front ends have seen of the attach before a pool move.
+    /// Takes over the size watch, statistics and congestion windows of the attachment from before a
+    /// pool move, so that users and front ends see no discontinuity.
     pub(crate) fn inherit(&mut self, earlier: &Self) {
         self.size = earlier.size.clone();
         self.stats = earlier.stats.clone();
@@ -170,8 +174,8 @@ impl Attachment {
 
     /// The layers that reads search, nearest first, each with the seq it is read at.
     pub(crate) fn positions(&self) -> impl Iterator<Item = SnapshotPosition> {
-        // A writer's own seq must not be given out: later writes carry it too, and after the next
-        // snapshot nothing would tell it from that snapshot's position.
+        // Do not expose a writer's current seq as a position. Later writes carry the same seq, so
+        // after the next snapshot it would be mistaken for that snapshot's position.
         let seq = if self.is_read_only() { self.admission.seq() } else { LIVE_READ_SEQ };
         let own = SnapshotPosition { layer: self.info.layer, seq };
         std::iter::once(own)
@@ -201,8 +205,8 @@ impl Attachment {
         });
     }
 
-    /// Applies what the MDS has reported. A tenant's client obeys the ceiling even if it ignores
-    /// the volume's own limits.
+    /// Applies the volume's IO limits and its tenant's ceiling, as reported by the MDS. A tenant's
+    /// client obeys the ceiling even if it is configured to ignore the volume's own limits.
     pub(crate) fn limit(
         self: &Arc<Self>,
         own: Option<&VolumeLimits>,
@@ -221,7 +225,7 @@ impl Attachment {
         }
     }
 
-    /// Limits writes so that a pool move can catch up. 0 ends that.
+    /// Limits the write rate so that a pool move can catch up. A rate of 0 removes the limit.
     pub(crate) fn slow(self: &Arc<Self>, bytes_per_second: u64) {
         if self.slowdown.set(bytes_per_second) {
             self.spawn(run_throttle_timer(Arc::downgrade(self), |at| &at.slowdown.throttle));
@@ -258,7 +262,8 @@ impl Attachment {
                 self.end(true);
                 IoErrorKind::Fenced
             }
-            // Recovered metadata may lack an assignment. The guest waits until it is made again.
+            // Metadata recovered from an older copy may lack an assignment that grants this client
+            // access. Keep retrying, so that the guest waits until the assignment is restored.
             MdsErrorKind::Denied if !self.is_read_only() => return Ok(()),
             MdsErrorKind::NotFound | MdsErrorKind::Denied => self.lose(),
             _ => IoErrorKind::InvalidInput,

@@ -31,7 +31,7 @@ pub struct BackupParent {
     pub size_bytes: u64,
     /// Block size: a power of two from 256 KiB to 1 MiB, so that a block lies in one metadata row.
     pub block_bytes: u32,
-    /// Read the repository as it was then, by its server's clock.
+    /// If set, read the repository as it was at this time, by the repository server's clock.
     pub as_of_unix_ms: Option<u64>,
 }
 
@@ -102,7 +102,8 @@ pub struct BackupError {
 /// Identifies a block's content within its repository. `None` means all zeros.
 pub type BlockDigest = Option<[u8; 32]>;
 
-/// Whether a guest waits for a block. That may begin during a prefetch, so clones share the flag.
+/// A flag that says whether a guest is waiting for a block. Clones share the flag, because a guest
+/// may start to wait while a prefetch of the block is already running.
 #[derive(Debug, Clone, Default)]
 pub struct Urgency(Arc<AtomicBool>);
 
@@ -137,7 +138,8 @@ pub trait BackupSource: Debug + Send + Sync {
         urgency: Urgency,
     ) -> BoxFuture<'_, Result<Option<Bytes>, BackupError>>;
 
-    /// A count that grows while data arrives. It tells a slow repository from a hung one.
+    /// A byte count that grows while data arrives. It distinguishes a slow repository from a hung
+    /// one.
     fn received_bytes(&self) -> u64;
 
     /// The blocks that a boot is likely to read, in order. Empty if the backup has no boot profile.

@@ -207,9 +207,9 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// `ReadOnly`. Even after `NoSpace`, parts of the data may have been written.
     ///
     /// # Cancellation
-    /// Dropping the future also leaves the outcome unknown. Whatever such a write changes, it must
-    /// change before any later read or write of that range and before any later flush, through any
-    /// handle. Front ends rely on this when their client is gone.
+    /// Dropping the future also leaves the outcome unknown. If such a write takes effect at all, it
+    /// must do so before any later read or write of that range and before any later flush, through
+    /// any handle. Front ends rely on this when their client disconnects.
     fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()>;
 
     /// Like [`BlockDevice::write`], but zeros take space too.
@@ -251,7 +251,8 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// Not called when the daemon itself exits.
     fn guest_left(&self) {}
 
-    /// Differs between a device and its [`BlockDevice::renewed`] one, also across processes.
+    /// A number that differs between a device and its [`BlockDevice::renewed`] replacement, even
+    /// across processes.
     fn generation(&self) -> u64 {
         0
     }

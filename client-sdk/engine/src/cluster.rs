@@ -98,12 +98,12 @@ impl Cluster {
         Ok(Self(inner))
     }
 
-    /// As configured.
+    /// The configured IO timeout; `None` means that IO is retried forever.
     pub fn io_timeout(&self) -> Option<Duration> {
         self.0.config.io_timeout
     }
 
-    /// As configured.
+    /// The configured keys for encrypted volumes.
     pub fn keys(&self) -> &Keyring {
         &self.0.config.keys
     }
@@ -113,8 +113,9 @@ impl Cluster {
         self.0.client
     }
 
-    /// The copysets of which this client has reached no replica for some seconds, although the MDS
-    /// hears one. Only IO discovers that. Calling this regularly keeps those links probed.
+    /// The copysets of which this client has reached no replica for several seconds, although the
+    /// MDS still hears from at least one replica. Only IO discovers a broken link; calling this
+    /// method regularly then keeps the copyset's links probed.
     pub fn cut_copysets(&self) -> BTreeSet<CopysetId> {
         cuts::cut_copysets(&self.0)
     }
@@ -137,7 +138,8 @@ impl Cluster {
         }
     }
 
-    /// Renews the certificate if that is due. A client that runs for some seconds does it anyway.
+    /// Renews the certificate if renewal is due. Only short-lived clients need to call this,
+    /// because a background task does the same after a few seconds.
     pub async fn renew_certificate(&self) -> Result<(), RenewalError> {
         renew_if_due(&self.0.config.network, &self.0.mds).await
     }

@@ -20,7 +20,8 @@ pub const DEV_RECORD: &str = "dev.toml";
 
 /// Where the host's MDS node lists all nodes, one per line, beginning with itself.
 pub const NODES_FILE: &str = "/var/lib/ogee/mds-nodes";
-/// Names the host's address, if its daemons are to serve metrics at their usual ports.
+/// Environment variable with the host address at which daemons serve metrics on their default
+/// ports.
 pub const METRICS_VARIABLE: &str = "OGEE_METRICS_HOST";
 /// Where a host keeps the wrapping keys of encrypted volumes.
 const KEY_DIR: &str = "/etc/ogee/keys";
@@ -28,7 +29,7 @@ const KEY_DIR: &str = "/etc/ogee/keys";
 /// Why no cluster was found.
 #[derive(Debug, thiserror::Error)]
 pub enum DiscoveryError {
-    /// Nothing names one.
+    /// No argument, environment variable or configuration file names a cluster.
     #[error(
         "this host belongs to no cluster yet; to create or join one: ogee setup; to try Ogee out: \
          ogee dev up; to reach an existing cluster, use --mds HOST:PORT or set OGEE_MDS"
@@ -37,7 +38,7 @@ pub enum DiscoveryError {
     /// The folder is not that of a dev cluster.
     #[error("{0} holds no dev cluster; create one: ogee dev up --dir {0}")]
     NoDevCluster(PathBuf),
-    /// Where an address came from, and the address.
+    /// A malformed address: its origin, and the address itself.
     #[error("{0}: invalid address {1:?}; expected host:port[,host:port]")]
     Address(&'static str, String),
     /// A file is unreadable or damaged.
@@ -53,7 +54,7 @@ pub enum DiscoveryError {
 
 type Result<T> = std::result::Result<T, DiscoveryError>;
 
-/// What the caller says about its cluster. The environment says the rest.
+/// The caller's explicit choice of a cluster. Anything unset comes from the environment.
 #[derive(Debug, Clone, Default)]
 pub struct Discovery {
     /// Addresses of the MDS nodes, `host:port`.
@@ -127,8 +128,9 @@ impl Discovery {
         self.setting("OGEE_ZONE")
     }
 
-    /// The keys of encrypted volumes. `OGEE_KEY_DIR` and `OGEE_KEY_COMMAND` say what the caller
-    /// does not. The default folder is `keys` in a dev cluster, and otherwise `/etc/ogee/keys`.
+    /// The keys of encrypted volumes. `dir` and `command` default to `OGEE_KEY_DIR` and
+    /// `OGEE_KEY_COMMAND`. Failing that, the folder is `keys` in a dev cluster, and otherwise
+    /// `/etc/ogee/keys`.
     pub fn keyring(&self, dir: Option<PathBuf>, command: Option<String>) -> Result<Keyring> {
         let dir = dir.or(self.setting("OGEE_KEY_DIR")?.map(PathBuf::from));
         let dir = dir.or_else(|| Some(self.dev_cluster()?.join("keys")));
@@ -173,8 +175,9 @@ impl Discovery {
         Ok(Network::new(config.as_ref())?)
     }
 
-    /// The folder that the host's configuration names, or else that of the strongest role which
-    /// this user can read. `None` if the addresses are not those of the host's cluster.
+    /// The certificate folder that the host's configuration names, or else that of the most
+    /// privileged role whose key this user can read. `None` if the addresses are not those of the
+    /// host's cluster.
     fn host_tls_dir(&self) -> Result<Option<PathBuf>> {
         if let Some(named) = self.host_setting("OGEE_TLS_DIR")? {
             return Ok(Some(named.into()));
@@ -198,7 +201,7 @@ impl Discovery {
     }
 }
 
-/// Adds the nodes in [`NODES_FILE`], if `addrs` has the node that wrote it.
+/// Adds the nodes listed in [`NODES_FILE`], if `addrs` includes the node that wrote the file.
 pub fn with_later_nodes(mut addrs: Vec<String>) -> Vec<String> {
     let text = std::fs::read_to_string(NODES_FILE).unwrap_or_default();
     let mut known: Vec<String> = text.lines().map(str::to_owned).collect();
@@ -214,7 +217,7 @@ pub fn metrics_address(port: u16) -> Option<Address> {
     Address::of_host(&std::env::var(METRICS_VARIABLE).ok()?, port).ok()
 }
 
-/// What clients of a dev cluster with TLS present.
+/// The certificates that clients present to a dev cluster with TLS.
 pub fn dev_client_tls(dir: &Path) -> TlsConfig {
     TlsConfig { dir: dir.join("tls/admin") }
 }
@@ -237,7 +240,8 @@ fn mds_variable() -> Option<String> {
     std::env::var("OGEE_MDS").ok().filter(|list| !list.trim().is_empty())
 }
 
-/// Splits a list of `host:port`. A typo would otherwise look like a dead cluster.
+/// Splits and validates a comma-separated list of `host:port`. A typo would otherwise look like an
+/// unreachable cluster.
 fn checked(list: &str, origin: &'static str) -> Result<Vec<String>> {
     let check = |addr: &str| match addr.rsplit_once(':') {
         Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(addr.into()),

@@ -1,7 +1,7 @@
-//! The reads of a volume that met damage of which no chunkserver knows: in the backup of a lazy
-//! restore, or on the way to this client. The client reports them to the MDS.
+//! Records a volume's reads that failed because of corruption that no chunkserver knows about: in
+//! the backup of a lazy restore, or in transit to this client. The client reports them to the MDS.
 //!
-//! Invariants: the list is bounded. While it is empty, an IO pays one atomic load for it.
+//! Invariants: the list is bounded. While it is empty, it costs each IO one atomic load.
 
 use ogee_common::clock::{self, Instant};
 use ogee_proto::mds::VolumeRange;
@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 const RANGES_MAX: usize = 32;
-/// Nobody may ever read the range again, so a failure is forgotten after this time.
+/// A failure is forgotten after this time, because the range may never be read or overwritten
+/// again.
 const KEPT_FOR: Duration = Duration::from_hours(1);
 
 #[derive(Debug, Default)]

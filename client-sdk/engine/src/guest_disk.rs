@@ -1,7 +1,7 @@
 //! The device behind every socket of the host's daemon: a volume whose attach may come later.
 //!
-//! The destination of a migration begins as *incoming*. It opens the volume read-only, which
-//! disturbs nobody, and later uses the same connections for writing.
+//! The destination of a live migration begins as *incoming*. It opens the volume read-only, which
+//! does not disturb the source, and later uses the same connections for writing.
 //!
 //! ```text
 //!             a migrated guest runs; a guest waits for a source that is gone;
@@ -12,11 +12,12 @@
 //! ```
 //!
 //! Invariants (`docs/internals/ownership.md`, ADRs 0013 and 0030):
-//! - The device never opens or steals a volume. It only asks for what the MDS keeps for its holder.
-//!   So a request is safe to repeat or to cancel, and a disk that was fenced stays so.
-//! - No write is sent before the grant, so the fence (`attachment/fence.rs`) covers them all.
-//! - No fence covers a read of an incoming disk, so the MDS confirms afterwards that the record
-//!   exists.
+//! - The device never opens or steals a volume. It only asks for the attach that the MDS has
+//!   reserved for its holder. A request is therefore safe to repeat or cancel, and a fenced disk
+//!   stays fenced.
+//! - No write is sent before the grant, so the fence (`attachment/fence.rs`) covers all writes.
+//! - No fence covers a read of an incoming disk, so after each read the MDS confirms that the
+//!   migration record still exists.
 //! - An attached disk returns the volume's own futures, and takes no lock.
 
 use crate::attachment::types::{AttachOptions, OpenError, OpenResult};
@@ -39,7 +40,7 @@ use tokio::sync::watch;
 /// How often a destination asks whether its source has detached.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What shows a destination that the migrated guest runs here.
+/// The event that tells a migration's destination that the guest now runs here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TakeOverAt {
     /// [`BlockDevice::guest_starts`] with [`Arrival::Migrated`]. All IO waits for the attach. Any
@@ -60,9 +61,9 @@ enum IncomingEnd {
 #[derive(Debug, Default)]
 struct IncomingState {
     end: Option<IncomingEnd>,
-    /// The guest whose IO waits.
+    /// How the current guest arrived, if there is one. Its IO waits for the attach.
     guest: Option<Arrival>,
-    /// Whether the MDS may grant a take-over at any moment.
+    /// Whether a take-over request is in flight, which the MDS may grant at any moment.
     is_asking: bool,
 }
 
@@ -80,14 +81,14 @@ struct Incoming {
     state: watch::Sender<IncomingState>,
 }
 
-/// A volume as a guest's disk. An open [`Volume`] converts into one that waits for nothing. Clones
-/// share the attach; [`BlockDevice::for_thread`] makes a handle for another thread.
+/// A volume as a guest's disk. An open [`Volume`] converts into a disk that is already attached.
+/// Clones share the attach; [`BlockDevice::for_thread`] creates a handle for another thread.
 #[derive(Debug, Clone)]
 pub struct GuestDisk {
-    /// With `incoming` the read-only attach, and else the only one.
+    /// The read-only attach if `incoming` is set, and otherwise the disk's only attach.
     first: Volume,
     incoming: Option<Arc<Incoming>>,
-    /// Ends with the last handle.
+    /// The task that follows the migration. It is aborted when the last handle is dropped.
     task: Arc<OnceLock<AbortOnDrop<()>>>,
     /// This thread's handle of the later attach, created on first use.
     granted: OnceLock<Volume>,
@@ -100,8 +101,9 @@ impl From<Volume> for GuestDisk {
 }
 
 impl GuestDisk {
-    /// Makes a writable disk of a volume that is open read-only, and loads its layout. It asks the
-    /// MDS for no attach before [`Self::follow_migration`].
+    /// Creates an incoming, writable disk from a volume that is open read-only, and loads its
+    /// layout. No write attach is requested from the MDS until [`Self::follow_migration`] is
+    /// called.
     pub fn incoming(
         reader: Volume,
         options: AttachOptions,
@@ -115,9 +117,10 @@ impl GuestDisk {
         })
     }
 
-    /// Keeps the record of [`Volume::begin_migration`] alive, and takes over when the time has
-    /// come. `is_used` says whether a hypervisor has the disk open; it must not block. Does nothing
-    /// unless the disk is incoming.
+    /// Starts a task that keeps the migration record of [`Volume::begin_migration`] alive, and
+    /// takes over the volume once the guest runs here or the source has ended. `is_used` says
+    /// whether a hypervisor has the disk open; it must not block. Does nothing unless the disk is
+    /// incoming.
     pub fn follow_migration(&self, is_used: Box<dyn Fn() -> bool + Send + Sync>) {
         let Some(incoming) = self.waiting() else { return };
         self.spawn(async move {
@@ -149,7 +152,7 @@ impl GuestDisk {
         &self.first
     }
 
-    /// The volume, unless the disk is incoming or has never got it.
+    /// The attached volume. `None` if the disk is still incoming or never got its attach.
     pub fn attached(&self) -> Option<Volume> {
         let Some(incoming) = &self.incoming else { return Some(self.first.clone()) };
         match &incoming.state.borrow().end {
@@ -257,7 +260,7 @@ impl Incoming {
         let _ = self.state.subscribe().wait_for(holds).await;
     }
 
-    /// Only the first end counts.
+    /// Ends the incoming state. Only the first call has an effect.
     fn end(&self, end: IncomingEnd) {
         self.state.send_modify(|state| {
             state.end.get_or_insert(end);
@@ -272,8 +275,8 @@ impl Incoming {
                 () = self.source_ended(is_used) => false,
             };
             self.state.send_modify(|state| state.is_asking = true);
-            // If the guest dies first, the source may continue. Should the MDS have granted the
-            // cancelled request, the next check shows that.
+            // Cancel the request if the guest dies first, so that the source can continue. If the
+            // MDS has granted it anyway, the next check of the migration state shows that.
             tokio::select! {
                 biased;
                 () = self.until(|state| !state.has_migrated_guest()), if is_for_guest => {}
@@ -283,7 +286,9 @@ impl Incoming {
         }
     }
 
-    /// Waits until the source has left the volume to a hypervisor here, or the record is gone.
+    /// Waits until the take-over should be tried without a migrated guest: the source has detached
+    /// and a hypervisor is here, a guest waits for a source that is gone, or the migration record
+    /// is taken over or gone.
     async fn source_ended(&self, is_used: &(dyn Fn() -> bool + Sync)) {
         loop {
             match self.migration_state().await {
@@ -305,7 +310,7 @@ impl Incoming {
             && has_guest()
     }
 
-    /// Asks until the MDS answers.
+    /// Asks the MDS for the state of the migration, retrying until it answers.
     async fn migration_state(&self) -> MigrationState {
         let at = self.reader.at();
         let holder = self.options.holder.map_or(at.cluster.client, Into::into);
@@ -319,7 +324,7 @@ impl Incoming {
         }
     }
 
-    /// Asks until the MDS answers.
+    /// Takes over the volume, retrying until the MDS answers.
     async fn attach(&self) -> OpenResult<Volume> {
         let at = self.reader.at();
         let name = &at.info.name;
@@ -342,7 +347,7 @@ impl Incoming {
         Ok(volume)
     }
 
-    /// Front ends keep watching the reader's size.
+    /// Copies size changes of `volume` to the read-only attach, which front ends keep watching.
     async fn forward_sizes(&self, volume: &Volume) {
         let mut sizes = volume.resized();
         sizes.mark_changed();

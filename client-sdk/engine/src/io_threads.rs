@@ -40,7 +40,8 @@ impl IoThreads {
         &self.runtimes
     }
 
-    /// Counts the connections of all servers, because most clients open only one.
+    /// Returns the next number for assigning connections to threads round-robin. All servers share
+    /// the counter, because most clients open only one connection.
     pub fn next_turn(&self) -> usize {
         self.turn.fetch_add(1, Ordering::Relaxed)
     }

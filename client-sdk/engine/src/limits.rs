@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-/// After this time without a reply, the SDK asks who leads. It gives the attempt up only if that
-/// has changed, or if the connection has been silent for as long.
+/// After this time without a reply, the SDK checks who leads the copyset. It abandons the attempt
+/// only if the leader has changed, or if the connection has been silent for this long.
 pub const ATTEMPT_TIMEOUT: Duration = ogee_network::link::SILENCE_MAX;
 /// Pause before the first retry.
 pub(crate) const RETRY_BACKOFF_MIN: Duration = Duration::from_millis(5);
@@ -18,6 +18,6 @@ pub(crate) const EXTENT_CHUNKS_PARALLEL: usize = 8;
 /// While a volume's writes wait for space in a copyset, one of them is sent again this often.
 pub const SPACE_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Down to this rate of a pool move, in bytes per second, large writes keep flowing even if they
-/// exceed it. Below, the gaps between them grow.
+/// Lowest write limit of a pool move, in bytes per second, at which large writes still pass several
+/// times a second, even if that exceeds the limit. Below it, the gaps between them grow.
 pub const SLOWDOWN_GENTLE_MIN: u64 = 256 << 10;

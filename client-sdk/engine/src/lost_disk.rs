@@ -1,7 +1,7 @@
-//! A stand-in for a volume that a connected guest has lost.
+//! A placeholder device for a volume that a connected guest has lost.
 //!
-//! A daemon that inherits such a guest in an upgrade cannot open what the guest had. The guest must
-//! keep getting errors: it must neither hang nor see other data.
+//! A daemon that inherits such a guest in a live upgrade cannot open the guest's volume. The guest
+//! must keep getting errors, and must neither hang nor see other data.
 
 use crate::block_device::{BlockDevice, DeviceInfo, IoError, IoErrorKind, IoFuture, ReadData};
 use bytes::Bytes;

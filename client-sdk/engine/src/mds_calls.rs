@@ -48,8 +48,8 @@ impl MdsClient {
         }
     }
 
-    /// The id with this cluster's numbers for `disk`, which may be deleted. Fails with `not-found`
-    /// for an id of another cluster that nothing here has adopted.
+    /// Translates `disk`, which may be deleted, to its native id in this cluster. Fails with
+    /// `not-found` for an id from another cluster that no volume here has adopted.
     pub async fn native_disk(&self, disk: DiskId) -> MdsResult<DiskId> {
         let found = self.get_native_disk(m::GetNativeDiskRequest { disk: disk.into() }).await?;
         found.parsed().ok_or_else(|| {

@@ -37,7 +37,8 @@ const _: () = assert!(MDS_CALL_TIMEOUT.as_millis() > MDS_SLOW_ATTEMPT_TIMEOUT.as
 
 /// Redirects followed without a pause; more means that the group is electing.
 const REDIRECTS_MAX: u32 = 3;
-/// A node loses its turn if a caller gives up on it after this long, plus the slack of its path.
+/// If a caller cancels an attempt after this long, plus the slack of the path, the next call tries
+/// another node.
 const ABANDONED_AFTER: Duration = Duration::from_millis(500);
 
 /// A call to the MDS that failed.
@@ -75,8 +76,9 @@ tokio::task_local! {
     static PRINCIPAL: Principal;
 }
 
-/// Has the MDS judge and log the calls of `work` as those of `principal`. Only a service or an
-/// admin may ask for that. It does not extend to tasks that `work` spawns, or to volume IO.
+/// Makes the MDS authorise and log the calls in `work` as if `principal` had made them. Only a
+/// service or an admin may do this. It does not extend to tasks that `work` spawns, or to volume
+/// IO.
 pub async fn on_behalf_of<T>(principal: Principal, work: impl Future<Output = T>) -> T {
     PRINCIPAL.scope(principal, work).await
 }
@@ -123,11 +125,12 @@ const OLDER_MDS: &str =
 #[derive(Default)]
 struct NodeAnswers {
     tried: BTreeSet<String>,
-    /// Those with which the TLS handshake has failed, because of their certificate or ours.
+    /// The nodes with which the TLS handshake failed, because of their certificate or ours.
     untrusted: BTreeSet<String>,
-    /// A node has let us in.
+    /// Whether any node has accepted our certificate.
     is_admitted: bool,
-    /// The last words of a living node. They explain more than `silence`.
+    /// The latest error from a node that responded. It is more informative than the connection
+    /// error in `silence`.
     said: Option<String>,
     silence: Option<String>,
 }
@@ -160,7 +163,9 @@ impl NodeAnswers {
         }
     }
 
-    /// Whether waiting is useless. A single node may just have a wrong clock, while others restart.
+    /// Whether to stop retrying because all nodes were tried, none accepted us, and a majority
+    /// failed the TLS handshake. One failure is not enough: that node may have a wrong clock while
+    /// the others restart.
     fn refuse_certificate(&self, nodes: usize) -> bool {
         !self.is_admitted && self.tried.len() >= nodes && 2 * self.untrusted.len() > nodes
     }
@@ -179,18 +184,18 @@ enum MdsVerdict {
     Older,
     /// Ask the named node, or the next one if there is no name.
     Redirect(Option<String>),
-    /// We have too many calls open there. Ask the same node again.
+    /// We have too many calls open on this node. Retry the same node.
     Busy,
     /// Ask the next node; the attempt may have been carried out.
     Unknown,
 }
 
-/// An attempt that waits for its answer. Some callers give up before an attempt times out, and
-/// then call again. Without this, they would ask a hung node for ever.
+/// Moves on to the next node if a slow attempt is cancelled. Some callers give up before an attempt
+/// times out and then call again, and would otherwise ask a hung node forever.
 struct OpenAttempt<'a> {
     client: &'a MdsClient,
     addr: &'a str,
-    /// `None` once the attempt has ended by itself.
+    /// When the attempt began; `None` once it has completed.
     since: Option<clock::Instant>,
 }
 
@@ -247,7 +252,8 @@ impl MdsClient {
         A::from_bytes(reply).map_err(|status| MdsCallError::unknown(rpc, status.message()))
     }
 
-    /// Boxed and not generic, so that all calls of all crates share one copy of what follows.
+    /// This is boxed and not generic, so that the retry code is compiled once for all calls and
+    /// crates.
     fn call_encoded(
         &self,
         rpc: Rpc,
@@ -273,7 +279,8 @@ impl MdsClient {
         .await
     }
 
-    /// Runs all attempts of a call. `ask` makes one, from a request that has only its metadata.
+    /// Runs all attempts of a call on the control thread. `ask` makes one attempt, given a request
+    /// that contains only metadata.
     async fn on_control_thread<T: Send + 'static>(
         &self,
         rpc: Rpc,
@@ -318,13 +325,15 @@ impl MdsClient {
         let mut older = 0;
         let mut late_nodes: Vec<String> = vec![];
         let kind = loop {
-            // A refused certificate is not `Denied`: a running client would give up its volume.
+            // Report a refused certificate as `Unavailable`, because `Denied` would make a running
+            // client give up its volume.
             let nodes = self.0.nodes.lock().list.len();
             if clock::now() >= deadline || answers.refuse_certificate(nodes) {
                 break MdsErrorKind::Unavailable;
             }
             let node = self.current();
-            // The same timeout would fail again on a slow path. A dead connection ends by itself.
+            // Allow more time for a node that has already timed out, because the same timeout would
+            // fail again on a slow path. A dead connection is detected separately.
             let limit = if node.as_ref().is_some_and(|(addr, _)| late_nodes.contains(addr)) {
                 (deadline - clock::now()).min(MDS_SLOW_ATTEMPT_TIMEOUT).max(attempt)
             } else {
@@ -444,7 +453,7 @@ pub(crate) fn refusal(status: &Status) -> Option<MdsErrorKind> {
     }
 }
 
-/// Whether our own stub gave up.
+/// Whether the status is a local timeout rather than an error from the MDS.
 fn is_timeout(status: &Status) -> bool {
     status.code() == Code::DeadlineExceeded && !status.metadata().contains_key(ERROR_METADATA)
 }

@@ -53,7 +53,7 @@ use tokio::task::JoinHandle;
 
 /// Unit of the semaphore that counts payload bytes.
 const PERMIT_BYTES: usize = 1024;
-/// See [`ConnectAttempt`].
+/// Longest time for which connection attempts fail fast after a failure. See [`ConnectAttempt`].
 const QUIET_MAX: Duration = Duration::from_millis(100);
 
 thread_local! {
@@ -81,7 +81,7 @@ struct SessionKey {
 #[derive(Debug, Default)]
 struct ConnectionSlot {
     link: Mutex<Option<Connection>>,
-    /// The generation of the newest hello. A connection of an older one is not used.
+    /// The generation of the newest hello. Connections of older generations are not used.
     generation: AtomicU64,
     /// Held while connecting.
     attempts: tokio::sync::Mutex<ConnectHistory>,
@@ -108,7 +108,7 @@ impl Drop for ConnectAttempt<'_> {
     }
 }
 
-/// Has a link probed if connecting fails, or if the caller gives up first.
+/// Triggers a probe of a link if connecting fails or is cancelled.
 struct SuspectOnDrop<'a> {
     network: &'a Network,
     addr: Option<String>,
@@ -126,11 +126,11 @@ impl Drop for SuspectOnDrop<'_> {
 #[derive(Debug, Default)]
 pub(crate) struct LastRound {
     pub(crate) ended: Option<Instant>,
-    /// When a late request had the replicas asked.
+    /// When a late request last queried the replicas for their leader.
     pub(crate) checked: Option<Instant>,
     /// When the MDS was asked for the replicas.
     pub(crate) refreshed: Option<Instant>,
-    /// The last question to each replica. It yields whether the replica has answered.
+    /// The last status query to each replica. The task returns whether the replica answered.
     pub(crate) questions: Vec<(ReplicaAddr, JoinHandle<bool>)>,
 }
 
@@ -171,7 +171,7 @@ pub(crate) struct ClientSession {
     shared: Arc<SessionState>,
     cluster: [u8; 16],
     network: Network,
-    /// The connection to each chunkserver that last got this handle's ticket unasked.
+    /// For each chunkserver, the last connection on which this handle sent its ticket proactively.
     introduced: Mutex<HashMap<ChunkserverId, ConnectionGeneration>>,
     resend_turns: Mutex<HashMap<CopysetId, Arc<tokio::sync::Mutex<()>>>>,
     pub(crate) workload: Workload,
@@ -319,7 +319,7 @@ impl ClientSession {
         Ok(Connection { link, generation })
     }
 
-    /// True only for this handle's first call about `connection`.
+    /// Returns true on this handle's first call for `connection`, when the ticket should be sent.
     pub(crate) fn introduce(&self, connection: &Connection) -> bool {
         let chunkserver = ChunkserverId(connection.link.process());
         let last = self.introduced.lock().insert(chunkserver, connection.generation);

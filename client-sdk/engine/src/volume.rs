@@ -58,18 +58,20 @@ use std::sync::Arc;
 #[error("detach volume")]
 pub struct DetachError(#[source] pub MdsCallError);
 
-/// An open volume. Clones share the handle with its connections; [`BlockDevice::for_thread`] makes
-/// a handle of its own. A volume that is dropped without [`Volume::detach`] stays attached at the
-/// MDS until somebody else takes it.
+/// An open volume. Clones share the handle and its connections; [`BlockDevice::for_thread`] creates
+/// an independent handle. A volume that is dropped without [`Volume::detach`] stays attached at the
+/// MDS until another client takes it.
 #[derive(Debug, Clone)]
 pub struct Volume {
-    /// A pool move may have replaced it, so IO goes through [`Self::following`].
+    /// The attachment with which this handle began. A pool move may have replaced it, so IO goes
+    /// through [`Self::following`].
     at: Arc<Attachment>,
     succession: Arc<Succession>,
     /// The backup of the nearest lazy layer, if the volume is being restored lazily.
     backup: Option<Arc<LazyBackup>>,
     session: Arc<ClientSession>,
-    /// Everything below this type sees only ciphertext: checksums, caches and backups.
+    /// The data key of an encrypted volume. All layers below this type, including checksums, caches
+    /// and backups, see only ciphertext.
     key: Option<DataKey>,
     /// Overrides the volume's serial for this handle.
     serial: Option<Arc<str>>,
@@ -77,7 +79,8 @@ pub struct Volume {
 
 impl BlockDevice for Volume {
     fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
-        // Holes would show the chunkservers which pages of an encrypted volume are empty.
+        // Zero detection is off by default for an encrypted volume, because holes would show the
+        // chunkservers which pages are empty.
         let detects_zeroes = self.at.info.detect_zeroes.unwrap_or(self.key.is_none());
         match detects_zeroes.then(|| sparse::split(offset, &data)).flatten() {
             Some(parts) => Box::pin(self.change(IoKind::Write, offset, data.len() as u64, parts)),
@@ -102,7 +105,7 @@ impl BlockDevice for Volume {
                     // one.
                     let queued = now.at.order.enter(offset..offset + len);
                     queued.ready().await;
-                    // Only a volume in a lazy restore is backed.
+                    // `backed` is `Some` only during a lazy restore.
                     match now.backed() {
                         None => io::write(&now.path(), &permit, offset, data.clone()).await,
                         Some(backed) => {
@@ -112,8 +115,8 @@ impl BlockDevice for Volume {
                 })
                 .await
             };
-            // Waits for the volume's rate limits, then runs `io`. It is pinned here, or each
-            // wrapper would hold a copy of it.
+            // Waits for the volume's rate limits, then runs `io`. Pinning it here keeps each
+            // wrapping future from holding its own copy.
             self.timed(IoKind::Write, offset, len, pin!(io)).await
         })
     }
@@ -157,8 +160,9 @@ impl BlockDevice for Volume {
         })
     }
 
-    /// A write is durable when it completes. So this only settles the writes of all handles that
-    /// were cancelled or timed out. It does not wait for writes in flight, which may lack space.
+    /// A write is durable when it completes, so a flush only settles the cancelled or timed-out
+    /// writes of all handles. It does not wait for writes in flight, which may be waiting for
+    /// space.
     fn flush(&self) -> IoFuture<'_, ()> {
         Box::pin(async move {
             let io = self.following(|now| async move {
@@ -180,8 +184,7 @@ impl BlockDevice for Volume {
 
     /// Extents have page granularity. The result ends soon after the second extent starts, or after
     /// 1 GiB of placed chunks. Unless [`Volume::can_compare`] accepts `since`, everything counts as
-    /// changed. Sends one query per placed chunk (16 MiB). Not
-    /// counted as an IO.
+    /// changed. Sends one query per placed chunk (16 MiB). Not counted as an IO.
     fn extents(
         &self,
         offset: u64,
@@ -235,7 +238,8 @@ impl BlockDevice for Volume {
     }
 }
 
-/// All parts finish even if one fails, so that none is in flight when the range is released.
+/// Stores all `parts` concurrently. They all finish even if one fails, so that none is in flight
+/// when the range leaves the write order.
 async fn store(
     device: &impl ChunkDevice,
     permit: &WritePermit<'_>,
@@ -275,9 +279,10 @@ impl Volume {
             .map(Self::new)
     }
 
-    /// Opens the bytes as they are stored, which needs no key. **They may be ciphertext**, so this
-    /// is for backups and never for a guest. `data_key` is the fingerprint of the data key that the
-    /// caller records them with, or 0 for plain bytes. Fails with `needs-key` if that is wrong.
+    /// Opens the bytes as they are stored, which needs no key. **They may be ciphertext**, so use
+    /// this for backups and never for a guest. `data_key` is the fingerprint of the data key that
+    /// the caller expects, or 0 for an unencrypted volume. Fails with `needs-key` if it does not
+    /// match.
     pub async fn open_stored(
         cluster: &Cluster,
         volume: &VolumeRef,
@@ -313,7 +318,8 @@ impl Volume {
         OpenedVolume::open(cluster, Some(disk), last_name, mode, options, key).await.map(Self::new)
     }
 
-    /// Ends a migration to this reader. The guest runs here by now, so no key is looked up.
+    /// Completes a migration to this reader by attaching for writing. It reuses the reader's key,
+    /// because the guest already runs here and must not wait for a key lookup.
     pub(crate) async fn take_over(&self, options: &AttachOptions) -> OpenResult<Self> {
         let cluster = Cluster(self.at.cluster.clone());
         let AttachInfo { disk, name, .. } = &self.at.info;
@@ -329,7 +335,7 @@ impl Volume {
         .map(Self::new)
     }
 
-    /// For another attach that continues this one.
+    /// The key choice for another attach that continues this one.
     fn same_key(&self) -> KeyChoice<'_> {
         self.key.as_ref().map_or(KeyChoice::Stored(self.at.info.data_key), KeyChoice::Known)
     }
@@ -355,7 +361,7 @@ impl Volume {
         self.now().at.positions().collect()
     }
 
-    /// The backup that it depended on when it was opened, after a lazy restore.
+    /// The backing backup that a lazily restored volume depended on when it was opened.
     pub fn backing_backup(&self) -> Option<&BackupParent> {
         self.backup.as_ref().map(|backup| &backup.parent)
     }
@@ -442,8 +448,9 @@ impl Volume {
         })
     }
 
-    /// Says that a restore or an import has written all of this new volume. If the cluster later
-    /// goes back to before this call, missing pages give errors instead of zeros.
+    /// Tells the MDS that a restore or an import has written all of this new volume. If the cluster
+    /// is later recovered to a state from before this call, missing pages then give errors instead
+    /// of zeros.
     pub fn mark_filled(&self) -> BoxFuture<'_, Result<(), crate::MdsCallError>> {
         let info = &self.succession.now().at.info;
         let request = MarkFilledRequest { volume: info.volume.0, epoch: info.epoch.0 };
@@ -484,7 +491,7 @@ impl Volume {
         &self.at
     }
 
-    /// This handle with the attach that serves the volume now.
+    /// A view of this handle with the volume's current attachment.
     fn now(&self) -> Cow<'_, Self> {
         if self.succession.is_untouched() {
             return Cow::Borrowed(self);

@@ -1,11 +1,12 @@
-//! Tells a slow connection from a dead one (ADR 0032).
+//! Distinguishes a slow connection from a dead one (ADR 0032).
 //!
-//! *Progress* is any byte from the server. While calls wait, the client sends pings, which the
-//! server answers without its handler. While requests arrive and no reply leaves, the server sends
-//! such an answer unasked. So a connection that works is never silent, however long its queues are.
+//! Any byte from the server counts as *progress*. While calls are pending, the client sends pings,
+//! which the server answers without involving its handler. While the server receives requests but
+//! sends no replies, it sends unsolicited ping replies. A working connection is therefore never
+//! silent, however long its queues are.
 //!
-//! Invariants: no request needs a timer of its own. Silence is counted in ticks, so a pause of our
-//! own process counts as one tick.
+//! Invariants: no request needs its own timer. Silence is counted in ticks, so a pause of our own
+//! process counts as only one tick.
 
 use crate::busy_poll;
 use crate::net::{Network, ReadHalf};
@@ -18,12 +19,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// How often the client looks at a connection that is in use.
+/// How often the client checks a connection that is in use.
 ///
 /// This also keeps a timer pending that expires before those of the requests. tokio makes a system
 /// call whenever a new timer becomes the earliest.
 pub(super) const TICK: Duration = Duration::from_millis(250);
-/// How often the server says that requests are arriving.
+/// How often the server reports progress while it receives requests but sends no replies.
 pub(super) const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// A ping that has waited for this long behind other bytes is in a long queue.
 const LONG_QUEUE: Duration = Duration::from_secs(2);
@@ -50,14 +51,14 @@ impl<F: FnMut() + Unpin> AsyncRead for ObservedRead<F> {
     }
 }
 
-/// Judges the client side of one connection.
+/// Detects a dead server on the client side of one connection.
 pub(super) struct Watchdog {
     network: Network,
     addr: String,
     relay: Option<String>,
     silence_max: Duration,
     last_round_trip: Duration,
-    /// The reader sets this.
+    /// Set by the reading task whenever bytes arrive.
     pub(super) has_heard: Arc<AtomicBool>,
 }
 
@@ -100,7 +101,8 @@ impl Watchdog {
                 network.suspect(addr);
             }
             let has_new_route = network.relay_to(addr).as_deref() != self.relay.as_deref();
-            // A link that has only just filled loses packets before it has earned slack.
+            // Allow extra silence if the ping has been queued. A link that has only just become
+            // congested loses packets before it has been given any slack.
             let least = if queued.is_zero() { Duration::ZERO } else { self.silence_max * 2 };
             if has_new_route || silence >= self.silence_max + network.extra_silence(addr).max(least)
             {
@@ -109,7 +111,8 @@ impl Watchdog {
                 return false;
             }
         }
-        // A single late answer may come from a peer that has paused.
+        // Use the lower of the last two round trips, because a single late answer may come from a
+        // peer that paused.
         network.note_round_trip(addr, sent.elapsed().min(self.last_round_trip));
         self.last_round_trip = sent.elapsed();
         true

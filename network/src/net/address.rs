@@ -35,13 +35,15 @@ pub enum AddressError {
     /// The resolver failed.
     #[error("{} does not resolve ({}); add it to DNS or /etc/hosts", .0.host(), .1)]
     Unknown(Address, io::Error),
-    /// Debian gives a host's own name the address 127.0.1.1.
+    /// The name resolves only to addresses that other hosts cannot use. For example, Debian maps a
+    /// host's own name to 127.0.1.1.
     #[error(
         "{} resolves only to loopback or link-local addresses; give it its address on the network \
          in /etc/hosts, or use that address", .0.host()
     )]
     Unreachable(Address),
-    /// A daemon cannot listen there.
+    /// The name resolves to an address that this host does not have, so a daemon cannot listen on
+    /// it.
     #[error("{} resolves to {}, which is not an address of this host; see: ip address", .0.host(), .1)]
     Foreign(Address, IpAddr),
     /// The host got another address while a daemon was listening.
@@ -124,7 +126,8 @@ impl Address {
         }
     }
 
-    /// Keeps the addresses that mean the same on other hosts; for `localhost`, only loopback.
+    /// Keeps the addresses that are meaningful to other hosts. For `localhost`, keeps only loopback
+    /// addresses.
     fn usable(&self, mut found: Vec<SocketAddr>) -> Result<Vec<SocketAddr>> {
         found.retain(|addr| match addr.ip().to_canonical() {
             IpAddr::V6(ip) if ip.is_unicast_link_local() => false,
@@ -135,7 +138,8 @@ impl Address {
         if found.is_empty() { Err(AddressError::Unreachable(self.clone())) } else { Ok(found) }
     }
 
-    /// Where to listen: of a name, the first address that this host has. Blocks if it is a name.
+    /// The address to listen on. For a name, this is the first of its addresses that this host has.
+    /// Blocks while resolving a name.
     pub fn local(&self) -> Result<SocketAddr> {
         let found = self.resolve()?;
         let own = found.iter().copied().find(|addr| !self.is_name() || is_local(*addr));
@@ -156,14 +160,15 @@ impl Address {
         found.map_err(|_| AddressError::Unknown(self.clone(), io::ErrorKind::Interrupted.into()))?
     }
 
-    /// [`Address::local`] for an endpoint that a daemon can do without. Logs a failure.
+    /// Like [`Address::local`], for an optional endpoint. A failure is logged and returns `None`.
     pub async fn local_if_any(addr: Option<&Self>) -> Option<SocketAddr> {
         let addr = addr?;
         let found = addr.local_async().await;
         found.inspect_err(|why| tracing::error!(%addr, %why, "nothing is served there")).ok()
     }
 
-    /// Waits until [`Address::local`] succeeds: at boot, names may come later than the daemon.
+    /// Waits until [`Address::local`] succeeds. At boot, the daemon may start before its name
+    /// resolves.
     pub async fn wait_until_local(&self) -> SocketAddr {
         let mut logged = String::new();
         loop {
@@ -179,8 +184,8 @@ impl Address {
         }
     }
 
-    /// Waits until this host has lost the address `old`, and has another one of this name. So a
-    /// wrong answer of a name server alone stops no daemon.
+    /// Waits until this host has lost the address `old` and the name resolves to another local
+    /// address. Both are required, so that a wrong answer from a name server cannot stop a daemon.
     pub async fn moved_from(&self, old: SocketAddr) -> AddressError {
         while self.is_name() {
             tokio::time::sleep(POLL_INTERVAL).await;

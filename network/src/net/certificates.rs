@@ -64,7 +64,8 @@ fn certificates(
     if list.is_empty() { Err(fail("it holds no certificate in PEM".to_owned())) } else { Ok(list) }
 }
 
-/// Verifies that `chain` is good for a server of one of the authorities, whatever its name.
+/// Verifies that `chain` is a valid server certificate from one of the authorities in `roots`. The
+/// server's name is not checked.
 pub(super) fn verify_server(
     chain: &[CertificateDer<'_>],
     roots: &RootCertStore,
@@ -128,7 +129,7 @@ impl<T> Watched<T> {
         state.loaded.clone()
     }
 
-    /// Looks at the files now.
+    /// Checks the files for changes now, and returns the current value.
     pub(super) fn refresh(&self) -> Arc<T> {
         let mut state = self.state.lock();
         state.checked_at = clock::now();

@@ -6,7 +6,8 @@ use std::io;
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-/// HTTP/2's window for a connection; a call gets half. Pings and small calls wait behind this much.
+/// HTTP/2's flow control window for a connection; each call gets half. It is small because pings
+/// and small calls may have to wait behind this much data.
 pub const GRPC_WINDOW_BYTES: u32 = 128 << 10;
 
 /// A channel to `host:port` that connects on first use, within `connect_timeout` plus

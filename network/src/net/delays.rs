@@ -1,7 +1,8 @@
-//! How slow the path to each host has lately been. Timeouts are longer by that *slack* (ADR 0032).
+//! Tracks how slow the path to each host has recently been. Timeouts are extended accordingly, by
+//! an amount called *slack* (ADR 0032).
 //!
-//! Invariant: only a path that works, but slowly, earns slack. A peer that hangs or pauses once
-//! does not, and neither does a slow disk.
+//! Invariant: only a path that works but is slow gets slack. A peer that hangs or pauses once gets
+//! none, and neither does a slow disk.
 
 use super::Network;
 use ogee_common::clock::{self, Instant};
@@ -9,15 +10,16 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A connection under TLS takes four round trips, and a probe six.
+/// Round trips that a timeout must allow for. Connecting with TLS takes four, and a probe six.
 const ROUND_TRIPS: u32 = 8;
-/// Every timeout has this much to spare already.
+/// The margin that every timeout already includes, which is subtracted from the slack.
 const SPARE: Duration = Duration::from_millis(500);
-/// Enough for TCP to lose a packet five times in a row.
+/// Upper limit of the slack: enough for TCP to lose a packet five times in a row.
 pub(super) const SLACK_MAX: Duration = Duration::from_secs(10);
-/// On a congested path, TCP waits seconds before it repeats a packet, and doubles that each time.
+/// Extra silence allowed on a congested path, where TCP waits seconds before it retransmits a
+/// packet and doubles that wait each time.
 const CONGESTED_SILENCE: Duration = Duration::from_secs(60);
-/// A peak counts for this long. A lower value may replace it after half of that.
+/// How long a peak is remembered. A lower value may replace it after half of this time.
 const MEMORY: Duration = Duration::from_secs(30);
 
 /// The highest recent value for each key.
@@ -42,9 +44,9 @@ impl Peaks {
 
 #[derive(Debug, Default)]
 pub(super) struct Delays {
-    /// By host, because all its daemons share the path.
+    /// Keyed by host, because all daemons of a host share the path.
     slack: Peaks,
-    /// By address: the silence after which we closed a connection.
+    /// For each address, the length of the silence after which we last closed a connection.
     silences: Peaks,
     queue_moved: Mutex<Option<Instant>>,
 }
@@ -54,7 +56,7 @@ pub(super) fn slack_for(round_trip: Duration) -> Duration {
     (round_trip * ROUND_TRIPS).saturating_sub(SPARE).min(SLACK_MAX)
 }
 
-/// The first part of `host:port`.
+/// The host part of `host:port`.
 pub fn host_of(addr: &str) -> &str {
     addr.rsplit_once(':').map_or(addr, |(host, _)| host)
 }
@@ -65,7 +67,7 @@ impl Network {
         self.delays.slack.get(host_of(addr))
     }
 
-    /// Records a round trip that was spent on the way, not in the peer.
+    /// Records a round-trip time. It must not include time that the peer spent on processing.
     pub(crate) fn note_round_trip(&self, addr: &str, time: Duration) {
         let slack = slack_for(time);
         if !slack.is_zero() {
@@ -73,7 +75,7 @@ impl Network {
         }
     }
 
-    /// When bytes last moved on a connection whose queue takes seconds to pass.
+    /// When bytes last arrived on a connection whose queueing delay is several seconds.
     pub fn long_queue_moved(&self) -> Option<Instant> {
         *self.delays.queue_moved.lock()
     }
@@ -82,7 +84,8 @@ impl Network {
         *self.delays.queue_moved.lock() = Some(clock::now());
     }
 
-    /// Whether round trips to `addr` take over a second. New connections only add to such a load.
+    /// Whether round trips to `addr` take over a second. Reconnecting on such a path only adds to
+    /// the load.
     pub(crate) fn is_congested(&self, addr: &str) -> bool {
         self.slack(addr) == SLACK_MAX
     }
@@ -95,7 +98,8 @@ impl Network {
         self.slack(addr).max(self.delays.silences.get(addr))
     }
 
-    /// Records that we closed a silent connection. If that was wrong, the next one gets more time.
+    /// Records that we closed a silent connection. In case the peer was only slow, the next
+    /// connection gets more time.
     pub(crate) fn note_silence(&self, addr: &str, time: Duration) {
         self.delays.silences.raise(addr, time);
     }

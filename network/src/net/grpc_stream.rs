@@ -1,7 +1,8 @@
-//! Ends a gRPC connection that has fallen silent (ADR 0032).
+//! Closes a gRPC connection that has fallen silent (ADR 0032).
 //!
-//! hyper pings, but it waits a fixed time for the answer, even while other bytes arrive. So we
-//! judge here. Invariant: on a fast path, a dead peer is found within two ping intervals.
+//! hyper sends pings, but waits a fixed time for the answer even while other bytes arrive, so this
+//! wrapper detects silence instead. Invariant: on a fast path, a dead peer is detected within two
+//! ping intervals.
 
 use super::{Network, Peer, Stream};
 use ogee_common::clock::{self, Instant};
@@ -27,7 +28,8 @@ pub struct GrpcStream {
     has_read: bool,
 }
 
-/// How a TLS alert begins (RFC 8446, section 5.1). No first frame of HTTP/2 is that long.
+/// The first bytes of a TLS alert (RFC 8446, section 5.1). They cannot start an HTTP/2 connection,
+/// because its first frame is never that long.
 const TLS_ALERT: [u8; 2] = [21, 3];
 
 impl GrpcStream {
@@ -54,7 +56,8 @@ impl GrpcStream {
         let now = clock::now();
         self.timer.as_mut().reset(now + Self::PING_INTERVAL);
         let Some(pinged) = self.pinged.take() else { return };
-        // A single late answer may come from a peer that has paused.
+        // Use the lower of two consecutive round trips, because a single late answer may come from
+        // a peer that paused.
         if let Some((at, took)) = self.last_answer.replace((now, now - pinged))
             && pinged < at + 2 * Self::PING_INTERVAL
         {

@@ -1,7 +1,8 @@
-//! Limits the connections that have not yet said who they are (ADR 0047).
+//! Limits the number of connections that have not yet authenticated (ADR 0047).
 //!
-//! Invariant: a new connection is never refused. At the limit it replaces the oldest one of the
-//! source that has the most. So a flood ends only its own handshakes, and silence gains nothing.
+//! Invariant: a new connection is never refused. At the limit, it evicts the oldest handshake of
+//! the source that has the most. A flooding source therefore evicts only its own handshakes, and
+//! gains nothing by keeping connections open without sending.
 
 use parking_lot::Mutex;
 use std::cmp::Reverse;
@@ -10,7 +11,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// All that is known of a peer before its handshake.
+/// The origin of a connection, which is all that is known of a peer before its handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HandshakeSource {
     /// Over TCP.
@@ -21,7 +22,7 @@ pub enum HandshakeSource {
 
 #[derive(Debug, Default)]
 struct Running {
-    /// By order of arrival. Dropping a sender ends that handshake.
+    /// Each source's handshakes, by order of arrival. Dropping a sender aborts that handshake.
     by_source: BTreeMap<HandshakeSource, BTreeMap<u64, oneshot::Sender<()>>>,
     count: usize,
     arrivals: u64,
@@ -52,7 +53,7 @@ pub struct Handshakes {
 }
 
 impl Handshakes {
-    /// Allows `max` at a time.
+    /// Allows `max` concurrent handshakes.
     pub fn new(max: usize) -> Self {
         Self { running: Arc::default(), max }
     }

@@ -1,7 +1,8 @@
-//! Remembers the identities that a daemon keeps refusing because of their limits, for status.
+//! Remembers the identities that a daemon keeps refusing because of their limits, for
+//! `ogee status`.
 //!
-//! Invariants: a burst is not reported, because a large host has one after every election. Memory
-//! and the report are bounded.
+//! Invariants: a short burst of refusals is not reported, because a large host causes one after
+//! every election. The memory use and the report are bounded.
 
 use super::Network;
 use ogee_common::clock::{self, Instant};
@@ -9,9 +10,9 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// An identity is reported once it was refused in so many different seconds.
+/// An identity is reported once it has been refused in this many different seconds.
 const SECONDS_MIN: u64 = 5;
-/// It is forgotten this long after its last refusal.
+/// An identity is forgotten this long after its last refusal.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
 const IDENTITIES_MAX: usize = 256;
 const REPORTED_MAX: usize = 16;

@@ -1,10 +1,10 @@
-//! Finds the links that lose some of their packets, and tells them from full ones (ADR 0043).
+//! Detects links that lose packets, and distinguishes them from congested links (ADR 0043).
 //!
-//! A slow answer starts a test of that host. The test repeats *trials*: each sends single packets
-//! back and forth on a new connection, and compares what the two kernels have counted.
+//! A slow reply starts a test of that host. The test repeats *trials*: each sends single packets
+//! back and forth on a new connection, and compares the packet counters of the two kernels.
 //!
-//! Invariants: only the kernel's figures count, so a busy or paused process is never taken for a
-//! bad link. One outage corrupts one trial, which is not enough for a verdict.
+//! Invariants: only the kernel's counters are used, so a busy or paused process is never mistaken
+//! for a bad link. One outage affects only one trial, which is not enough to report the link.
 
 use super::delays::host_of;
 use super::relay::{PacketCounts, exchange_counts};
@@ -20,25 +20,29 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
-/// Linux waits at least this long before it repeats a single lost packet.
+/// Linux waits at least this long before it retransmits a single lost packet.
 pub const RETRANSMISSION_DELAY: Duration = Duration::from_millis(200);
-/// A trial ends after so many packets, or with the first answer after this time.
+/// A trial ends after this many packets, or with the first reply after `TRIAL_TIME`.
 const TRIAL_PACKETS: u32 = 64;
 const TRIAL_TIME: Duration = Duration::from_secs(1);
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 const TRIAL_PAUSE: Duration = Duration::from_secs(1);
 const TRIALS_AT_ONCE: usize = 8;
-/// The verdict rests on so many trials. It ends when none of them has lost anything.
+/// Number of recent trials that are evaluated. A link stops being lossy when none of them has lost
+/// a packet.
 const TRIALS_KEPT: usize = 12;
-/// A link is lossy if so many of them have lost packets, and 1 % of all in one direction.
+/// A link is lossy if this many of the recent trials lost packets, and at least 1 % of all packets
+/// in one direction were lost.
 const LOSSY_TRIALS_MIN: usize = 3;
-/// After so many trials in a row without any answer, the link is broken or the daemon is down.
+/// A test ends after this many consecutive trials without any reply, because the link is broken or
+/// the daemon is down.
 const FAILURES_MAX: u32 = 5;
 /// The time between two tests of one host.
 const REST: Duration = Duration::from_secs(15);
 /// A round trip that is this much longer than usual has waited in a queue.
 pub const QUEUE_MIN: Duration = Duration::from_micros(500);
-/// The shortest round trip counts for this long. The route may change.
+/// How long the shortest round trip stays valid as a baseline. It expires because the route may
+/// change.
 const BASELINE_LIFE: Duration = Duration::from_secs(24 * 3600);
 /// How many round trips [`Network::queue_delay`] takes the median of.
 const QUEUE_SAMPLES: u32 = 5;
@@ -57,8 +61,9 @@ impl Trial {
         self.lost_out > 0 || self.lost_back > 0
     }
 
-    /// Until the next one. Trials would take much of a very slow link. And hundreds of processes
-    /// may test one bad link for days, so they slow down once the loss is certain.
+    /// The pause before the next trial. It is longer on a very slow link, where trials would use
+    /// much of the bandwidth. It is also longer once the loss is certain, because hundreds of
+    /// processes may test one bad link for days.
     fn pause(&self, lossy_trials: usize) -> Duration {
         let is_certain = self.has_loss() && lossy_trials > TRIALS_KEPT;
         let least = if is_certain { 10 * TRIAL_PAUSE } else { TRIAL_PAUSE };
@@ -71,12 +76,12 @@ impl Trial {
 struct LossTest {
     trials: VecDeque<Trial>,
     is_lossy: bool,
-    /// Zero unless a full queue explains the loss.
+    /// The queueing delay if congestion explains the loss, and otherwise zero.
     queue: Duration,
 }
 
 impl LossTest {
-    /// Returns whether the test must continue.
+    /// Records a trial and updates the result. Returns whether the test must continue.
     fn record(&mut self, trial: Trial) -> bool {
         if self.trials.len() == TRIALS_KEPT {
             self.trials.pop_front();
@@ -97,7 +102,8 @@ impl LossTest {
         u32::try_from(1000 * sum(lost) / sent.max(1)).unwrap_or(1000)
     }
 
-    /// The queue that a third of the trials with a loss have met. A full queue drains now and then.
+    /// The queueing delay that at least a third of the lossy trials have seen. Not all of them see
+    /// it, because even a full queue drains now and then.
     fn usual_queue(&self) -> Duration {
         let lossy = self.trials.iter().filter(|trial| trial.has_loss());
         let mut queues: Vec<Duration> = lossy.map(|trial| trial.queue).collect();
@@ -142,7 +148,8 @@ fn outward_ip(socket: &TcpStream) -> Option<IpAddr> {
 }
 
 impl HostPaths {
-    /// Learns from a new connection to `host:port`. Returns how long it has waited in queues.
+    /// Updates the baseline from a new connection to `host:port`. Returns the connection's queueing
+    /// delay, or `None` if it is local or has no measurement.
     pub(super) fn note_connection(&self, addr: &str, socket: &TcpStream) -> Option<Duration> {
         let own_ip = outward_ip(socket)?;
         let round_trip = shortest_round_trip(socket)?;
@@ -166,7 +173,7 @@ impl HostPaths {
         Some(queue)
     }
 
-    /// Returns whether the test must continue.
+    /// Records a trial for the host of `addr`. Returns whether the test must continue.
     fn record(&self, addr: &str, trial: Trial) -> bool {
         let host = host_of(addr);
         let mut by_host = self.by_host.lock();
@@ -193,8 +200,8 @@ impl HostPaths {
 }
 
 impl Network {
-    /// Tests in the background whether the link to `host:port` loses packets. Cheap to repeat.
-    /// Call it when an answer took [`RETRANSMISSION_DELAY`] on its way.
+    /// Tests in the background whether the link to `host:port` loses packets. Cheap to repeat. Call
+    /// it when a reply has spent at least [`RETRANSMISSION_DELAY`] in transit.
     pub fn suspect_loss(&self, addr: &str) {
         let Some(routes) = &self.routes else { return };
         let mut by_host = self.paths.by_host.lock();
@@ -221,8 +228,9 @@ impl Network {
         self.paths.by_host.lock().iter().filter_map(describe).collect()
     }
 
-    /// Measures during `time` how much longer a round trip to a daemon takes than the shortest one
-    /// to any host. `None` if the daemon is on this host, or does not answer.
+    /// Samples the round trip to a daemon for the duration `time`, and returns by how much it
+    /// exceeds the shortest round trip to any host. `None` if the daemon is on this host or does
+    /// not answer.
     pub async fn queue_delay(&self, addr: SocketAddr, time: Duration) -> Option<Duration> {
         let baseline = self.paths.by_host.lock().values().map(|path| path.baseline).min()?;
         let sample = async |number: u32| {
@@ -244,7 +252,7 @@ async fn test_link<T>(network: Network, owner: Weak<T>, addr: String) {
     while failures < FAILURES_MAX && owner.strong_count() > 0 {
         let turn = network.paths.turns.acquire().await;
         let mut trial = Trial::default();
-        // A trial that breaks off has still counted something.
+        // Ignore a timeout or error, because a partial trial still has useful counts.
         let _ = timeout(TRIAL_TIMEOUT, run_trial(&network, &addr, &mut trial)).await;
         failures = if trial.passed == 0 { failures + 1 } else { 0 };
         if trial.passed > 0 && !network.paths.record(&addr, trial) {
@@ -266,7 +274,8 @@ async fn run_trial(network: &Network, addr: &str, trial: &mut Trial) -> Option<(
         let peer = exchange_counts(&mut stream).await.ok()?;
         let after = PacketCounts::of(&stream);
         if number == 0 {
-            // Later, the shortest round trip would be that of a moment without a queue.
+            // Measure after the first packet. Later, the connection's shortest round trip would
+            // come from a moment when the queue was empty.
             trial.queue = network.paths.note_connection(addr, stream.socket()?)?;
         }
         trial.passed = peer.received.min(after.received);

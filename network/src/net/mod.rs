@@ -1,13 +1,15 @@
-//! The network seam: nothing outside this module names `tokio::net`, so a simulation can replace
-//! it.
+//! All network access. Nothing outside this module uses `tokio::net`, so that a simulation can
+//! replace the network.
 //!
-//! [`Network`] connects and accepts over plain TCP or mutual TLS 1.3 (`tls`). Invariants: once a
-//! certificate is configured, no plaintext passes TCP, not even on loopback. Within one host, the
-//! data plane moves to a UNIX socket after the handshake (`same_host`). `renewal` renews
-//! certificates, and `sessions` ends the connections of revoked peers. `handshakes` and `quotas`
-//! limit how many connections a peer may have.
-//! `routes` finds broken links, and `relay` leads around them. `delays` knows the slow ones, and
-//! `loss` those that lose packets. `pinned` connects to other clusters.
+//! [`Network`] connects and accepts over plain TCP or mutual TLS 1.3 (`tls`). Invariant: once a
+//! certificate is configured, no plaintext is sent over TCP, not even on loopback.
+//!
+//! - `same_host` moves data connections within one host to a UNIX socket after the handshake.
+//! - `renewal` renews certificates, and `sessions` closes the connections of revoked peers.
+//! - `handshakes` and `quotas` limit how many connections a peer may have.
+//! - `routes` detects broken links, and `relay` tunnels around them.
+//! - `delays` tracks slow links, and `loss` detects links that lose packets.
+//! - `pinned` connects to other clusters.
 
 mod address;
 mod certificates;
@@ -87,10 +89,10 @@ impl From<tokio::net::TcpListener> for Listener {
 /// A new client must complete the TLS handshake within this time.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Without TLS, it must begin to speak within this time.
+/// Without TLS, a new client must send its first byte within this time.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
-/// TCP asks an idle client this often whether it is still there, and gives up after nine times.
-/// Otherwise the connections of a crashed host would count against its limit for ever.
+/// Interval of TCP keep-alives to an idle client; Linux gives up after nine. Without them, the
+/// connections of a crashed host would count against its limit forever.
 const TCP_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The protocol of a connection, identified by ALPN under TLS and by the first byte otherwise.
@@ -133,13 +135,14 @@ impl Network {
         Ok(Self { tls, ..Self::default() })
     }
 
-    /// Accepts only as many connections as a process would that may open so many files.
+    /// Derives the connection limits from a limit of `files` open files, instead of the process's
+    /// own limit.
     #[must_use]
     pub fn with_open_files(self, files: usize) -> Self {
         Self { quotas: Arc::new(quotas::Quotas::for_open_files(files)), ..self }
     }
 
-    /// Connects with nothing but an invitation.
+    /// Creates a network that authenticates with an invitation instead of a certificate folder.
     pub fn invited(invitation: &Invitation) -> Result<Self, TlsError> {
         Ok(Self { tls: Some(Arc::new(Tls::invited(invitation)?)), ..Self::default() })
     }
@@ -328,8 +331,8 @@ pub fn log_refusal(peer: SocketAddr, error: &io::Error) {
     }
 }
 
-/// Whether to log a refusal. Refused clients keep trying, so each text is logged once a minute, and
-/// only so many in all.
+/// Whether to log a refusal. Refused clients keep retrying, so each distinct text is logged once a
+/// minute, and at most 256 texts per minute in total.
 pub fn is_new_refusal(refusal: String) -> bool {
     const PER_MINUTE_MAX: usize = 256;
     static LOGGED: parking_lot::Mutex<(u64, Vec<String>)> = parking_lot::Mutex::new((0, vec![]));

@@ -1,6 +1,6 @@
 //! Tells whether an address belongs to this host, which here means this network namespace.
 //!
-//! Invariant: the answer only chooses the shortest way. It never proves who a peer is.
+//! Invariant: the answer is only used to choose the shortest path, never to authenticate a peer.
 
 use super::wire;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -11,8 +11,9 @@ pub fn is_own_address(ip: IpAddr) -> bool {
         return wire.is_own_address(ip);
     }
     let ip = ip.to_canonical();
-    // With `ip_nonlocal_bind`, any address can be bound. But IPv4 finds no route from a foreign
-    // one, and IPv6 chooses the destination as the source only if it is ours.
+    // Binding alone proves nothing, because with `ip_nonlocal_bind` any address can be bound. So
+    // also connect: IPv4 finds no route from a foreign address, and IPv6 chooses the destination as
+    // the source only if it is ours.
     let from = if ip.is_ipv4() { ip } else { Ipv6Addr::UNSPECIFIED.into() };
     let source = UdpSocket::bind((from, 0)).and_then(|socket| {
         socket.connect((ip, 9))?;

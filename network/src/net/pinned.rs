@@ -1,8 +1,9 @@
 //! TLS 1.3 between two clusters, with raw public keys (RFC 7250) instead of certificates.
 //!
 //! No authority, host name or clock is involved. The client's server name (SNI) says which key it
-//! expects, because a cluster has one for each peer. Invariants: a client accepts only that key. A
-//! server accepts any key that the client really holds, and its caller must judge it.
+//! expects, because a cluster has a separate key for each peer. Invariants: a client accepts only
+//! that key. A server accepts any key that the client proves to hold, so the caller must check
+//! whether that key is authorised.
 
 use super::tls::crypto_provider;
 use super::{Accepted, AcceptedStream, Network, Plane, Stream};
@@ -28,7 +29,7 @@ const ALPN: &[u8] = b"ogee-peer/1";
 /// What precedes an Ed25519 key in DER (RFC 8410, sections 4 and 7).
 const PUBLIC_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 const PRIVATE_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
-/// rustls reads 4 KiB at a time.
+/// Size of the read buffer. Without one, rustls would read only 4 KiB per system call.
 const READ_BYTES: usize = 64 << 10;
 
 /// A connection to another cluster. Writes may be buffered until they are flushed.
@@ -70,7 +71,8 @@ pub fn connect_pinned<'a>(
         config.resumption = Resumption::disabled();
         config.alpn_protocols = vec![ALPN.to_vec()];
         let name = ServerName::try_from(server_name(theirs)).map_err(io::Error::other)?;
-        // Not the cluster's network: losses on the way to another site are no fault of ours.
+        // Use a separate `Network`, so that packet loss on the way to another site is not reported
+        // as a problem of this cluster.
         let stream = Network::default().connect_directly(host, Plane::Data).await?;
         stream.socket().map(super::keep_alive).transpose()?;
         let stream = BufReader::with_capacity(READ_BYTES, stream);
@@ -103,7 +105,7 @@ impl PinnedHello {
         self.0.client_hello().server_name() == Some(&server_name(key))
     }
 
-    /// Completes the handshake. Also returns the key that the client holds, whoever it is.
+    /// Completes the handshake. Also returns the client's public key, which the caller must check.
     pub fn accept(self, own: &PeerKey) -> BoxFuture<'_, io::Result<(PinnedStream, PeerPublicKey)>> {
         Box::pin(async move {
             let own = AlwaysResolvesServerRawPublicKeys::new(certified(own)?);

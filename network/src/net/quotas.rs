@@ -1,7 +1,7 @@
 //! Limits the connections that a daemon accepts from each identity and each tenant (ADR 0047).
 //!
-//! Invariants: storage hosts are never refused. An admitted connection is never ended to make
-//! room. Clients cannot take the file descriptors that the daemon needs for its disk.
+//! Invariants: storage hosts are never refused. An admitted connection is never closed to make
+//! room. Clients cannot use up the file descriptors that the daemon needs for its disk.
 
 use super::Plane;
 use super::handshakes::Handshakes;
@@ -15,9 +15,11 @@ use std::sync::Arc;
 /// Connections of one identity to one daemon, for each [`Plane`]. A mapped device takes up to five,
 /// so this is enough for 800 on a host.
 pub const IDENTITY_CONNECTIONS_MAX: usize = 4096;
-/// Every identity gets so many, however many the others have. An invitation gets no more.
+/// Every identity may open this many connections, however many the others have. It is also the
+/// limit for an invitation.
 const IDENTITY_CONNECTIONS_MIN: usize = 8;
-/// After a daemon's restart, all clients of a large cluster come at once.
+/// Maximum number of concurrent handshakes. It is high because all clients of a large cluster
+/// reconnect at once after a daemon restarts.
 const HANDSHAKES_MAX: usize = 4096;
 /// Connections of all clients, if the process may open enough files.
 const CONNECTIONS_MAX: usize = 1 << 17;
@@ -27,7 +29,7 @@ pub(super) struct Quotas {
     pub(super) handshakes: Handshakes,
     pub(super) limited: LimitedIdentities,
     connections_max: usize,
-    /// Each client's connection holds a clone.
+    /// Each client connection holds a clone, so the reference count counts the connections.
     all: Arc<()>,
     identities: PerIdentity<IdentityBudget>,
     tenants: PerIdentity,
@@ -42,7 +44,7 @@ pub(crate) struct ConnectionPermit {
 }
 
 impl ConnectionPermit {
-    /// What it shares with the other connections of its identity.
+    /// The memory budget that this connection shares with the others of its identity.
     pub(crate) fn budget(&self) -> IdentityBudget {
         IdentityBudget::clone(&self.budget)
     }
@@ -60,7 +62,8 @@ impl Default for Quotas {
 }
 
 impl Quotas {
-    /// A tunnel or a connection within the host takes two descriptors, and so may a handshake.
+    /// Derives the limits from the number of files that the process may open. A tunnel or a
+    /// connection within the host takes two descriptors, and so may a handshake.
     pub(super) fn for_open_files(files: usize) -> Self {
         Self {
             handshakes: Handshakes::new(HANDSHAKES_MAX.min(files / 8)),
@@ -74,10 +77,10 @@ impl Quotas {
 
     /// Counts a connection. A storage host needs no permit.
     ///
-    /// A tenant may have as many connections as are still free. So one takes at most half, and the
-    /// next at most half of the rest: Choudhury and Hahne, "Dynamic queue length thresholds for
-    /// shared-memory packet switches", 1998. Planes count apart, because a client whose probes
-    /// were refused would report a broken link.
+    /// A tenant may have as many connections as are still free. One tenant therefore takes at most
+    /// half, and the next at most half of the rest (Choudhury and Hahne, "Dynamic queue length
+    /// thresholds for shared-memory packet switches", 1998). Each plane is counted separately,
+    /// because a client whose probes were refused would report a broken link.
     pub(super) fn admit(
         &self,
         holder: &Holder,

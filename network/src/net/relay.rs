@@ -50,10 +50,10 @@ pub(super) async fn ask(stream: &mut Stream, kind: u8, body: &[u8]) -> io::Resul
     if receive(stream).await? == request { Ok(()) } else { Err(ErrorKind::InvalidData.into()) }
 }
 
-/// The kernel's counts of a connection's packets with data. Three times u32, little-endian.
+/// The kernel's counters of a connection's data packets. Encoded as three little-endian `u32`.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct PacketCounts {
-    /// With those that were repeated.
+    /// Packets sent, including retransmissions.
     sent: u32,
     pub(super) repeated: u32,
     pub(super) received: u32,
@@ -70,10 +70,12 @@ impl PacketCounts {
         })
     }
 
-    /// How many of these packets were lost, if `receiver` counted after it got one more.
+    /// How many of the sent packets were lost. `receiver` must have been sampled after it received
+    /// one further packet.
     ///
-    /// Neither figure is enough by itself. TCP also repeats a packet whose acknowledgement is lost
-    /// or late, and a device on the way may merge packets.
+    /// This is the lower of the missing and the retransmitted packets, because neither count is
+    /// reliable alone. TCP also retransmits a packet whose acknowledgement is lost or late, and a
+    /// device on the path may merge packets.
     pub(super) fn lost_towards(self, receiver: Self) -> u32 {
         self.sent.saturating_add(1).saturating_sub(receiver.received).min(self.repeated)
     }
@@ -128,7 +130,7 @@ impl Network {
         let target = std::str::from_utf8(&request[HEADER_BYTES..]).ok();
         let target = target.filter(|target| request[0] == TUNNEL && is_peer(target));
         let target = target.ok_or(ErrorKind::PermissionDenied)?;
-        // Without TLS: the caller's own handshake goes through it.
+        // Connect without TLS, because the caller's own TLS handshake passes through the tunnel.
         let bare = Self::default();
         let mut onward =
             timeout(REQUEST_TIMEOUT, bare.connect_directly(target, Plane::Relay)).await??;

@@ -1,11 +1,11 @@
-//! Keeps a process's certificate valid, and its list of revoked names.
+//! Renews a process's certificate, and maintains its list of revoked names.
 //!
-//! Whoever can read the authority's key renews without the MDS. So storage hosts come back by
-//! themselves, however long they were switched off. Invariant: only a certificate that the same
-//! authority has signed is renewed, because root renews the folders of less trusted users.
+//! A process that can read the authority's key renews without the MDS, so storage hosts rejoin by
+//! themselves however long they were switched off. Invariant: only a certificate that the same
+//! authority has signed is renewed, because root also renews the folders of less trusted users.
 //!
-//! A revoked name is an empty file in the folder `revoked`. The daemons of a host share it, and it
-//! outlasts a recovery of the metadata.
+//! A revoked name is an empty file in the folder `revoked`. The daemons of a host share this
+//! folder, and it survives a recovery of the metadata.
 
 use super::certificates::roots;
 use super::tls::{Source, Tls};
@@ -21,11 +21,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const REVOKED_FOLDER: &str = "revoked";
-/// How often a running process looks at its folder.
+/// How often a running process checks its certificate folder.
 pub const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Tls {
-    /// Follows changes of the folder, and renews the certificate if that is due and possible here.
+    /// Reloads the certificates and revoked names, and renews the certificate if that is due and
+    /// the authority's key is available.
     pub(super) fn tend(&self) -> Result<(), TlsError> {
         let Source::Folder(dir, files) = &self.source else { return Ok(()) };
         let loaded = files.refresh();
@@ -76,8 +77,8 @@ impl Network {
         }
     }
 
-    /// Makes this daemon's certificate good for its name `own`, and for `addr`, at which that name
-    /// has it listen. Others connect to both.
+    /// Extends this daemon's certificate to cover both its name `own` and the address `addr` on
+    /// which it listens, because peers connect to either.
     pub fn serve_as(&self, own: &Address, addr: SocketAddr) -> Result<(), TlsError> {
         let (Some(tls), Some(dir)) = (&self.tls, self.tls_dir()) else { return Ok(()) };
         if self.authority().is_none() {
@@ -87,7 +88,8 @@ impl Network {
         hosts.extend(own.is_name().then(|| own.host()));
         tls.hosts.lock().clone_from(&hosts);
         let tended = tls.tend();
-        // A full system disk must not keep a daemon down whose certificate is still good.
+        // Ignore a failed renewal if the certificate is still usable, so that a full system disk
+        // does not keep the daemon from starting.
         let now = &tls.current().own.content;
         let is_good =
             hosts.iter().all(|host| now.hosts.contains(host)) && !now.life.left().is_zero();
@@ -103,8 +105,8 @@ impl Network {
         })
     }
 
-    /// Ends the connections of these names and refuses new ones. An error means that this holds
-    /// only until the process ends.
+    /// Closes the connections of these names and refuses new ones. After an error, the revocation
+    /// is in effect but may not survive a restart.
     pub fn revoke(&self, names: Vec<String>) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let (Some(tls), Some(dir)) = (&self.tls, self.tls_dir()) else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Which links of this process are broken, and which relay leads around each of them.
+//! Tracks which links of this process are broken, and which relay bypasses each of them.
 //!
 //! One task probes each link that is *monitored* (a daemon's Raft peers) or *suspected* (a request
 //! got no answer). A probe sends a small and a large echo.
@@ -12,7 +12,7 @@
 //!   broken: new connections are still tried directly <---------------+-+
 //! ```
 //! Invariants: nothing here changes the cluster, so a client with a bad link harms nobody else.
-//! Safety never depends on a verdict. The reasons are in ADR 0026.
+//! Data safety never depends on a probe's result. The reasons are in ADR 0026.
 
 use super::delays::{SLACK_MAX, slack_for};
 use super::relay::{ECHO, PacketCounts, ask};
@@ -29,15 +29,16 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
-/// The pause between probes, and the time for one on a fast link.
+/// The pause between probes. `PROBE_TIMEOUT` is the time allowed for a probe on a fast link.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// On a slow link the pause is ten times a probe, up to this. Probes would take much of such a
-/// link.
+/// On a slow link, the pause is ten times the duration of a probe, up to this limit. Otherwise
+/// probes would use much of the link's bandwidth.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// More than a jumbo frame holds.
+/// The payload of the large echo. It exceeds a jumbo frame, so that it detects MTU problems.
 static LARGE_ECHO: [u8; 10 << 10] = [0; 10 << 10];
-/// So that a flapping link does not interrupt IO again and again.
+/// Consecutive probes that must pass before a relayed link is used directly again, so that a
+/// flapping link does not interrupt IO repeatedly.
 const PASSES_TO_RETURN: u32 = 5;
 /// How many relays are tried at once.
 const RELAYS_TRIED_MAX: usize = 8;
@@ -165,12 +166,13 @@ impl Network {
 async fn watch_link(network: Network, routes: Weak<Routes>, addr: String) {
     let mut kept: Option<Stream> = None;
     let mut last_took = Duration::ZERO;
-    // Probes that were too slow for their round. If one ends, later ones get more slack.
+    // Probes that were too slow for their round keep running here. If one completes, it raises the
+    // slack for later probes.
     let mut stragglers = JoinSet::new();
     for round in 0_usize.. {
         let Some(routes) = routes.upgrade() else { return };
-        // A firewall may block only new connections. But a TLS handshake is costly, so the whole
-        // process makes about one in a second.
+        // Reconnect now and then, because a firewall may block only new connections. A TLS
+        // handshake is costly, so the whole process makes only about one per second.
         let renew_every = routes.state.lock().monitored.len().max(2);
         let old = kept.take_if(|_| !round.is_multiple_of(renew_every));
         let began = clock::now();
@@ -183,10 +185,11 @@ async fn watch_link(network: Network, routes: Weak<Routes>, addr: String) {
         let mut fault = LinkFault::Unreachable;
         if passed.is_none() {
             relay = find_relay(&network, &routes, &addr).await;
-            // The peer may only have restarted or paused. The first probe continues too.
+            // Try once more, because the peer may only have restarted or paused. The first probe
+            // keeps running too.
             let second = start_probe(&mut probes, &network, &addr, None);
             passed = first_pass(&mut probes, PROBE_TIMEOUT).await;
-            // The slack may grow meanwhile.
+            // Recompute the slack in each iteration, because it may grow while we wait.
             let late = clock::now();
             let slack = || network.slack(&addr).max(slack_for(*first.slowest_echo.lock()));
             while passed.is_none() && !probes.is_empty() && late.elapsed() < slack() {
@@ -199,7 +202,8 @@ async fn watch_link(network: Network, routes: Weak<Routes>, addr: String) {
             }
         }
         drop(timing);
-        // One slow round may be a pause of the peer.
+        // Below, use the faster of the last two rounds, because one slow round may be a pause of
+        // the peer.
         let took = if passed.is_some() { began.elapsed() } else { Duration::ZERO };
         let has_repeated = passed.as_ref().is_some_and(|s| PacketCounts::of(s).repeated > 0);
         if has_repeated || took >= RETRANSMISSION_DELAY {
@@ -228,11 +232,11 @@ type Probes = JoinSet<Option<Stream>>;
 /// What a probe has found so far.
 #[derive(Default)]
 struct ProbeProgress {
-    /// Of the small echoes.
+    /// The longest round trip of the small echoes.
     slowest_echo: Mutex<Duration>,
     /// The small echo was quick, and the large one has not returned.
     awaits_large_echo: AtomicBool,
-    /// The handshake has failed on the dates of a certificate.
+    /// Whether the handshake failed because a certificate is expired or not yet valid.
     clocks_differ: AtomicBool,
 }
 
@@ -245,7 +249,8 @@ impl ProbeProgress {
     }
 }
 
-/// While a new connection is late, the old one shows whether the link has become slow.
+/// Times echoes on the old connection while a new connection is slow to open, to find out whether
+/// the link itself has become slow.
 async fn time_echoes(mut old: Stream, progress: Arc<ProbeProgress>) -> Option<()> {
     loop {
         tokio::time::sleep(PROBE_TIMEOUT / 8).await;
@@ -318,7 +323,8 @@ async fn find_relay(network: &Network, routes: &Routes, addr: &str) -> Option<Ar
     let limit = PROBE_TIMEOUT + network.slack(addr).max(slack?);
     let (present, fault) =
         routes.state.lock().links.get(addr).map(|link| (link.relay.clone(), link.fault))?;
-    // After a fruitless round the peer is probably down, and every client is asking about it.
+    // If the last round found no relay, try only one. The peer is probably down, and all other
+    // clients are looking for relays to it too.
     let count = if present.is_none() && fault.is_some() { 1 } else { RELAYS_TRIED_MAX };
     if let Some(present) = present
         && let Ok(Some(relay)) = tokio::time::timeout(limit, try_relay(present)).await
@@ -371,7 +377,7 @@ fn log_change(peer: &str, fault: Option<LinkFault>, relay: Option<&str>) {
         Some(LinkFault::Unreachable) if relay.is_some() => {
             tracing::warn!(peer, relay, "cannot reach the peer directly; using a relay");
         }
-        // That is normal during a restart.
+        // Not a warning, because this is normal while the peer restarts.
         Some(LinkFault::Unreachable) => tracing::info!(peer, "cannot reach the peer"),
     }
 }

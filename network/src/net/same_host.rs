@@ -5,14 +5,16 @@
 //! client, over TLS:  name from which it has connected 16      zeros: it stays, and this is the end
 //! server, over TLS:  1 if it has accepted that name, or 0
 //! ```
-//! Every local user can see an abstract name, connect to it, and bind it once it is free. But in
-//! one namespace a name has one holder, and the kernel tells who connects. Invariants:
-//! - Names are random, and bound before they are told. So the first connection from the client's
-//!   name is the client's.
-//! - No byte passes the UNIX socket before the last message. That message proves that the server
-//!   still held its name when the client connected.
-//! - Nothing here waits for a UNIX socket. If a step fails, the connection stays with TLS.
-//! - An outsider's connection is never read, nor closed on the caller's thread.
+//! Every local user can see an abstract socket name, connect to it, and bind it once it is free.
+//! But within one namespace a name has only one holder, and the kernel reports the name of a
+//! connecting socket. Invariants:
+//! - Names are random, and are bound before they are sent. So the first connection from the
+//!   client's name is the client's.
+//! - No byte is sent over the UNIX socket before the last message. That message proves that the
+//!   server still held its name when the client connected.
+//! - Nothing here blocks on a UNIX socket. If a step fails, the connection keeps using TLS.
+//! - A connection from any other process (an *outsider*) is never read, and is not closed on the
+//!   caller's thread.
 
 use super::is_own_address;
 use ogee_common::rng;
@@ -33,7 +35,7 @@ use tokio::net::unix::pipe;
 
 /// Outsiders that may connect before the client does.
 const BACKLOG: i32 = 16;
-/// No new listener is made while so many threads are closing outsiders' connections.
+/// No new listener is created while this many threads are closing outsiders' connections.
 const CLOSING_MAX: usize = 16;
 static CLOSING: AtomicUsize = AtomicUsize::new(0);
 
@@ -45,7 +47,8 @@ pub(super) struct Place([u8; 32]);
 impl Place {
     /// `None` without `/proc`, or if an end is on another host.
     pub(super) fn of(client: SocketAddr, server: SocketAddr) -> Option<Self> {
-        // Two hosts have the same boot id if they were cloned while they ran.
+        // Check the addresses too, because two hosts have the same boot id if one was cloned from
+        // the other while running.
         if !(is_own_address(client.ip()) && is_own_address(server.ip())) {
             return None;
         }
@@ -107,7 +110,7 @@ impl Listener {
         }
     }
 
-    /// All other connections, also those that still wait.
+    /// Takes all connections other than the client's, including those still in the backlog.
     fn take_outsiders(&mut self) -> Vec<UnixStream> {
         self.refuse_more();
         self.outsiders.extend(self.socket.incoming().map_while(Result::ok));
@@ -121,11 +124,11 @@ impl Listener {
 }
 
 impl Drop for Listener {
-    /// Closing an outsider's connection can block.
+    /// Closes outsiders' connections on another thread, because closing them can block.
     fn drop(&mut self) {
         let outsiders = self.take_outsiders();
         if !outsiders.is_empty() {
-            // Without a thread they are closed here.
+            // If no thread can be started, they are closed here.
             let _ = std::thread::Builder::new().spawn(move || {
                 CLOSING.fetch_add(1, Ordering::Relaxed);
                 drop(outsiders);
@@ -140,7 +143,8 @@ async fn send(tls: &mut (impl AsyncWrite + Unpin), message: &[u8]) -> io::Result
     tls.flush().await
 }
 
-/// The server's side. `None` if the connection stays. Fails only if `tls` does.
+/// The server's side of the exchange. Returns `None` if the connection keeps using TLS. Fails only
+/// if `tls` does.
 pub(super) async fn offer(
     tls: &mut (impl AsyncRead + AsyncWrite + Unpin),
     place: Option<Place>,
@@ -174,14 +178,15 @@ pub(super) async fn answer(
     send(tls, &0_u128.to_le_bytes()).await.map(|()| None)
 }
 
-/// A connected UNIX socket that asks epoll about room only while it is full.
+/// A connected UNIX socket that is registered with epoll for writability only while it is full.
 ///
-/// Unlike TCP, a UNIX socket reports room whenever its peer reads. tokio's `UnixStream` would wake
-/// its thread for that, once for each message. tokio's pipes each watch only one direction.
+/// Unlike TCP, a UNIX socket reports writability whenever its peer reads, so tokio's `UnixStream`
+/// would wake its thread once for each message. This type uses tokio's pipe types instead, each of
+/// which watches only one direction.
 #[derive(Debug)]
 pub(super) struct LocalSocket {
     socket: pipe::Receiver,
-    /// A second descriptor of the socket is in one of these two.
+    /// A duplicate descriptor of the socket. It moves to `full` while we wait for room.
     spare: Option<OwnedFd>,
     full: Option<pipe::Sender>,
 }
@@ -222,7 +227,7 @@ impl AsyncWrite for LocalSocket {
                 ready!(full.poll_write_ready(cx))?;
                 self.spare = self.full.take().map(pipe::Sender::into_nonblocking_fd).transpose()?;
             }
-            // A program that uses the SDK may not ignore SIGPIPE.
+            // Suppress SIGPIPE, because a program that uses the SDK might not ignore it.
             let flags = SendFlags::NOSIGNAL;
             match net::sendmsg(&self.socket, bufs, &mut SendAncillaryBuffer::default(), flags) {
                 Err(rustix::io::Errno::AGAIN) => {

@@ -61,7 +61,8 @@ impl ServerTls {
     {
         let accepted = TlsAcceptor::from(self.0.current()).accept(io).into_fallible().await;
         let stream = accepted.map_err(|(error, io)| TlsRefused { error: explain(error), io })?;
-        // These servers know neither roles nor revocations, so any tenant would get in.
+        // Refuse cluster certificates. These servers check neither roles nor revocations, so they
+        // would admit any tenant.
         let client = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         if client
             .and_then(|der| Certificate::parse(der))

@@ -1,7 +1,9 @@
-//! The open TLS connections of a process, so that it can end those that it trusts no more.
+//! Tracks the open TLS connections of a process, so that it can close those that it no longer
+//! trusts.
 //!
 //! Invariant: after [`Sessions::revoke`], no connection of those names reads another byte, and no
-//! new one opens. A certificate that merely expires ends nothing: that would stall guests.
+//! new one opens. The mere expiry of a certificate closes no connection, because that would stall
+//! guests.
 
 use super::tls::{LoadedConfigs, Presented};
 use futures_util::task::AtomicWaker;
@@ -16,7 +18,7 @@ use std::task::Context;
 #[derive(Debug)]
 pub(super) struct Session {
     peer: Presented,
-    /// Our own files at the handshake.
+    /// Our own certificate files at the time of the handshake.
     files: Arc<LoadedConfigs>,
     is_ended: AtomicBool,
     reader: AtomicWaker,
@@ -24,13 +26,13 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Fails if the session is ended. Otherwise its end will wake this reader.
+    /// Fails if the session has ended. Otherwise registers this reader to be woken when it ends.
     pub(super) fn check_read(&self, cx: &Context<'_>) -> io::Result<()> {
         self.reader.register(cx.waker());
         self.check()
     }
 
-    /// The same for a writer.
+    /// Like `check_read`, for a writer.
     pub(super) fn check_write(&self, cx: &Context<'_>) -> io::Result<()> {
         self.writer.register(cx.waker());
         self.check()
@@ -94,8 +96,9 @@ impl Sessions {
         self.0.lock().revoked.iter().cloned().collect()
     }
 
-    /// Ends the connections that were made with another authority or another key than these. The
-    /// MDS renews the certificate of a connection, which must fit the key in the folder.
+    /// Closes the connections that were made with a different authority or key than those in `now`.
+    /// The key matters because the MDS renews the certificate that a connection presents, and the
+    /// result must match the key in the folder.
     pub(super) fn follow(&self, now: &LoadedConfigs) {
         self.0.lock().end(|Session { files, .. }| {
             files.roots.roots != now.roots.roots

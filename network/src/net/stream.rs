@@ -23,12 +23,13 @@ const TLS_SEND_BYTES: usize = 240 << 10;
 pub struct Peer {
     /// Where an accepted connection comes from.
     pub addr: Option<SocketAddr>,
-    /// What it has proved. `None` in a cluster without TLS, where everybody may do everything.
+    /// The certificate that the peer presented. `None` in a cluster without TLS, which has no
+    /// access control.
     pub certificate: Option<Arc<Certificate>>,
 }
 
 impl Peer {
-    /// Who it is; `None` without TLS, and for somebody who is only invited.
+    /// The peer's principal. `None` without TLS, and for a peer that has only an invitation.
     pub fn member(&self) -> Option<&Principal> {
         match &self.certificate.as_ref()?.holder {
             Holder::Member(principal) => Some(principal),
@@ -51,7 +52,7 @@ impl std::fmt::Display for Peer {
 enum StreamKind {
     Plain(TcpStream),
     Tls(Box<TlsStream<BufReader<TcpStream>>>, Plane),
-    /// Of the data plane. TLS has authenticated its peer.
+    /// A data connection that moved to a UNIX socket after TLS authenticated the peer.
     Local(Box<LocalSocket>),
     Wire(Box<dyn Pipe>),
     /// Outgoing, through this relay.
@@ -64,7 +65,7 @@ pub struct Stream {
     kind: StreamKind,
     peer: Peer,
     session: Option<Arc<Session>>,
-    /// Of an accepted client with a certificate.
+    /// The connection's quota permit. Set only for an accepted client with a certificate.
     pub(crate) permit: Option<ConnectionPermit>,
 }
 
@@ -120,7 +121,7 @@ impl Stream {
         matches!(self.kind, StreamKind::Local(_))
     }
 
-    /// Breaks an ended session, and a tunnel whose relay is no longer in use.
+    /// Fails if the session has ended, or if this is a tunnel whose relay is no longer in use.
     fn check_write(&self, cx: &Context<'_>) -> io::Result<()> {
         if let Some(session) = &self.session {
             session.check_write(cx)?;

@@ -5,8 +5,8 @@
 //! resumed. Each must name a principal that is not revoked. The server's must be for the role
 //! `storage`, and for the address or name that the client connected to.
 //!
-//! In TLS 1.3 a client's handshake ends before the server has judged it. So the server then sends
-//! one byte, its [`Verdict`], and a refused client can say why.
+//! In TLS 1.3, a client's handshake completes before the server has checked its certificate. The
+//! server therefore sends one more byte, its [`Verdict`], so that a refused client can report why.
 
 use super::certificates::{Identity, TlsError, Watched};
 use super::quotas::Quotas;
@@ -113,7 +113,7 @@ pub(super) struct LoadedConfigs {
     server: Arc<ServerConfig>,
     pub(super) roots: Arc<RootCertStore>,
     pub(super) own: Presented,
-    /// For the role `storage`.
+    /// The cluster's certificate authority. Set only for the role `storage`.
     pub(super) authority: Option<Arc<Authority>>,
 }
 
@@ -198,7 +198,8 @@ impl Tls {
         }
     }
 
-    /// `wrap` makes a [`Stream`] of the encrypted connection. A tunnel has no `place`.
+    /// Performs the client's handshake. `wrap` turns the encrypted connection into a [`Stream`].
+    /// `place` is `None` if the connection cannot move to a UNIX socket, as for a tunnel.
     pub(super) async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,

@@ -1,5 +1,5 @@
-//! Settles *abandoned* writes: those that ended, by cancellation, a timeout or an error, while one
-//! of their attempts could still land.
+//! Settles *abandoned* writes: writes that were cancelled, timed out or failed while one of their
+//! attempts could still be applied.
 //!
 //! Invariant: once a write is abandoned, every later read or write of its copyset and every later
 //! flush first *settles* it. Afterwards the write has been applied or never will be. The later IO
@@ -23,7 +23,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub(crate) struct AbandonedAttempts {
     pub(crate) session: Arc<ClientSession>,
-    /// The highest seq that one of them carried.
+    /// The highest seq that any of the attempts carried.
     seq: VolumeSeq,
 }
 
@@ -40,7 +40,7 @@ impl AbandonedWrites {
         all.insert(key, Arc::new(AbandonedAttempts { session: session.clone(), seq }));
     }
 
-    /// What must be settled before a copyset is used.
+    /// Returns the abandoned attempts that must be settled before `copyset` is used.
     pub(crate) fn of(&self, copyset: CopysetId) -> Vec<Arc<AbandonedAttempts>> {
         let keys = (copyset, SessionId(0))..=(copyset, SessionId(u64::MAX));
         self.0.lock().range(keys).map(|(_, attempts)| attempts.clone()).collect()
@@ -56,7 +56,8 @@ impl AbandonedWrites {
         self.0.lock().values().any(|attempts| attempts.seq >= seq)
     }
 
-    /// Forgets what [`Self::of`] returned. Writes that were abandoned since then stay.
+    /// Removes entries that [`Self::of`] returned and that are now settled. Writes that were
+    /// abandoned after that call remain.
     pub(crate) fn forget(&self, settled: &[Arc<AbandonedAttempts>]) {
         self.0.lock().retain(|_, attempts| !settled.iter().any(|s| Arc::ptr_eq(s, attempts)));
     }

@@ -65,7 +65,8 @@ struct Quiesce {
 #[derive(Debug, Default)]
 struct AdmissionState {
     quiesce: Option<Quiesce>,
-    /// Pauses for a pool move (`volume/hold.rs`). They are independent of quiesces.
+    /// Number of active write holds for a pool move (`volume/hold.rs`). Holds are independent of
+    /// quiesces.
     holds: usize,
     /// Number of writes that have no final outcome.
     inflight: usize,
@@ -93,7 +94,8 @@ pub(crate) struct Admission {
     reads: AtomicUsize,
     state: Mutex<AdmissionState>,
     changed: Notify,
-    /// A write is added before it gives up its permit and its position in the write order.
+    /// An abandoned write is recorded here before it releases its permit and its position in the
+    /// write order, so that later IO cannot miss it.
     pub(crate) abandoned: AbandonedWrites,
 }
 
@@ -126,7 +128,8 @@ impl Admission {
     /// seqs that the MDS has committed, so a seq from a refusal is as good as one from the MDS.
     pub(crate) fn raise_seq(&self, seq: VolumeSeq) {
         if seq > self.seq() {
-            // Floor first, so that a reader of the new seq also sees the new floor.
+            // Raise the floor first, so that any thread that sees the new seq also sees the new
+            // floor.
             self.floor.fetch_max(seq.0, Ordering::SeqCst);
             self.seq.fetch_max(seq.0, Ordering::SeqCst);
         }
@@ -193,7 +196,8 @@ impl Admission {
 
     fn try_enter_write(&self) -> Result<Option<WritePermit<'_>>, IoErrorKind> {
         let mut state = self.state.lock();
-        // Under the lock, so that a drain that began after `close` misses no write.
+        // Check under the lock. Otherwise `close` could see no write in flight and return just
+        // before this write is counted.
         self.check_new()?;
         if state.quiesce.is_some() || state.holds > 0 {
             return Ok(None);
@@ -235,7 +239,7 @@ impl Admission {
         self.changed.notify_waiters();
     }
 
-    /// Waits until there is a hold.
+    /// Waits until at least one write hold is active.
     pub(crate) async fn held(&self) {
         loop {
             let changed = self.changed.notified();
@@ -303,11 +307,11 @@ impl Admission {
     /// Applies the state from the MDS: writes carry `seq` from now on, and any quiesce ends.
     pub(crate) fn release(&self, seq: VolumeSeq) {
         let mut state = self.state.lock();
-        // Before the quiesce ends, so that no write enters with the old seq.
+        // Raise the seq before ending the quiesce, so that no write starts with the old seq.
         if state.quiesce.is_some_and(|quiesce| quiesce.acknowledged) {
             let is_drained = state.inflight == 0 || sim::injected(InjectedBug::EarlyQuiesceAck);
             assert!(is_drained, "no write is in flight during an acknowledged quiesce");
-            // The floor can therefore stay.
+            // No write with the old seq is in flight, so the floor need not be raised.
             self.seq.fetch_max(seq.0, Ordering::SeqCst);
         } else {
             self.raise_seq(seq);
@@ -423,7 +427,8 @@ impl UnsettledAttempts<'_> {
         before
     }
 
-    /// The attempt that [`Self::sending`] announced was refused: it will never be applied.
+    /// Records that the attempt announced by [`Self::sending`] was refused and will never be
+    /// applied. `before` is the value that `sending` returned.
     pub(crate) fn refused(&mut self, before: VolumeSeq) {
         self.seq = before;
     }
@@ -434,8 +439,8 @@ impl UnsettledAttempts<'_> {
         self.seq = if self.seq < minimum { VolumeSeq(0) } else { before };
     }
 
-    /// No earlier attempt can be applied any more: the newest one succeeded (see `session.rs`), or
-    /// the copyset refuses the seq or the epoch of all of them.
+    /// Records that no earlier attempt can be applied any more, because the newest attempt
+    /// succeeded (see `session.rs`) or because the copyset refuses the seq or epoch of all of them.
     pub(crate) fn settled(&mut self) {
         self.seq = VolumeSeq(0);
     }

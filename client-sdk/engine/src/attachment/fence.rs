@@ -19,7 +19,7 @@ use tokio::sync::MutexGuard;
 
 #[derive(Debug, Default)]
 pub(crate) struct Fence {
-    /// Number of the OpenLayer that succeeded last; 0 when the layer must be opened (again).
+    /// Number of the last successful OpenLayer request, or 0 if the layer must be opened (again).
     round: AtomicU64,
     /// A lower bound for the seq that this OpenLayer carried.
     seq: AtomicU64,
@@ -32,11 +32,12 @@ pub(crate) struct Fence {
 pub(crate) struct Openings(u64);
 
 impl Fence {
-    /// The round in which the layer was opened with a seq of at least `floor`, if it is open.
+    /// Returns the number of the last successful OpenLayer, if the layer is open with a seq of at
+    /// least `floor`.
     pub(crate) fn round(&self, floor: VolumeSeq) -> Option<u64> {
         let round = self.round.load(Ordering::Acquire);
-        // The seq need not be from the same round: it only grows, and a copyset opened with a seq
-        // never accepts a lower one again.
+        // The two loads need not see the same OpenLayer: the seq only grows, and a copyset opened
+        // with a seq never accepts a lower one again.
         let is_open = round != 0 && self.seq.load(Ordering::Acquire) >= floor.0;
         is_open.then_some(round)
     }

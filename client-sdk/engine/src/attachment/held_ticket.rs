@@ -1,19 +1,21 @@
-//! The ticket that proves an attach's rights to chunkservers. `path/ticket.rs` shows it.
+//! The ticket that proves an attach's access rights to chunkservers. `path/ticket.rs` presents it.
 
 use bytes::Bytes;
 use ogee_proto::access::{SealedExtension, TicketExtension};
 use parking_lot::Mutex;
 
-/// A sealed ticket. It is empty for a hydrator that has not asked yet.
+/// A sealed ticket and its extensions. A hydrator's ticket is empty until it has asked the MDS for
+/// one.
 #[derive(Debug, Default)]
 pub(crate) struct HeldTicket {
     sealed: Mutex<Bytes>,
     extensions: Mutex<Option<Extensions>>,
-    /// Held while the MDS is asked.
+    /// Held while a new ticket is requested from the MDS.
     pub(crate) asking: tokio::sync::Mutex<()>,
 }
 
-/// The extensions with the highest seq and size. One from a chunkserver has only a seq.
+/// The ticket extensions with the highest seq and the highest size. They are kept separately
+/// because an extension from a chunkserver carries only a seq.
 #[derive(Debug, Clone, Copy)]
 struct Extensions {
     seq: SealedExtension,
@@ -21,7 +23,8 @@ struct Extensions {
 }
 
 impl HeldTicket {
-    /// Call this before any request can carry the new seq or size.
+    /// Stores an extension of the ticket. Call this before any request can carry the new seq or
+    /// size.
     pub(crate) fn extend(&self, sealed: &SealedExtension) {
         let new = TicketExtension::peek(sealed);
         let mut held = self.extensions.lock();

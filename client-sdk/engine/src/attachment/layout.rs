@@ -1,13 +1,18 @@
 //! The layout cache: maps a chunk to its copyset for the IO path.
 //!
 //! A segment's placement never changes, so it is cached forever. The **absence** of a placement is
-//! cached too, so that reads return zeros without asking a chunkserver. Invariant: an absence is
-//! trusted only while no other client can have written there. Only the write-attached client can
-//! place a segment of its layer. A snapshot's layer is not written below its seq. A read-only
-//! client of a live volume trusts only a query that was sent after its IO began. (A client that
-//! does not yet know it is fenced may still read zeros here, as it could have a moment earlier. The
-//! MDS confirms its zeroing requests, ADR 0014. `path/anchor.rs` is for those that must not.) A
-//! clone inherits its ancestors' placements, so an unplaced segment hides no ancestor's data.
+//! cached too, so that reads return zeros without asking a chunkserver. Invariant: a cached absence
+//! is trusted only while no other client can have written to the segment.
+//!
+//! - A writer can trust it, because only the write-attached client can place a segment of its
+//!   layer.
+//! - A snapshot's reader can trust it, because the layer is not written below the snapshot's seq.
+//! - A read-only client of a live volume trusts only a query that was sent after its IO began.
+//!
+//! A writer that does not yet know that it is fenced may still read zeros here, as it could have a
+//! moment earlier. Clients that must not do so use `path/anchor.rs`. Zeroing requests are always
+//! confirmed by the MDS (ADR 0014). A clone inherits its ancestors' placements, so an unplaced
+//! segment hides no ancestor's data.
 //!
 //! At most one fetch and one allocation are in flight to the MDS; the caller retries. The cache
 //! takes 256 bytes per GiB of volume.
@@ -31,8 +36,8 @@ use std::sync::{Arc, OnceLock};
 /// Segments per GetLayout call after an unplaced segment, because large volumes have long empty
 /// stretches. Covers 1 TiB; the MDS allows up to 4,096 segments.
 const LAYOUT_SPARSE_SEGMENTS: u32 = 1024;
-/// Confirmations of one volume in flight. All volumes of a host share its limit of open MDS calls,
-/// and one deep queue of discards would use that up.
+/// Maximum number of concurrent `confirm` calls per volume. All volumes of a host share one limit
+/// of open MDS calls, which a deep queue of discards would otherwise exhaust.
 const CONFIRMATIONS_PARALLEL: usize = 8;
 
 /// The copysets of a segment's chunks.
@@ -69,9 +74,11 @@ pub(crate) struct LayoutCache {
     /// Set for a client that reads a live volume while others write it. The MDS refuses layout
     /// requests for a layer that this volume no longer uses.
     live: Option<VolumeId>,
-    /// Set for a snapshot. Later segments are not sealed at its seq, so it must not read them.
+    /// The snapshot's seq, if this cache belongs to a snapshot. Segments placed after the snapshot
+    /// are not sealed at that seq, so its reader must not use them.
     seq: Option<VolumeSeq>,
-    /// Set for an anchored writer (`path/anchor.rs`). The MDS refuses it once it has a successor.
+    /// Set for an anchored writer (`path/anchor.rs`). The MDS refuses its layout requests once
+    /// another client has attached the volume.
     anchored: OnceLock<(VolumeId, AttachEpoch)>,
     next_query: AtomicU64,
     segments: RwLock<HashMap<u32, CachedSegment>>,
@@ -123,7 +130,7 @@ impl LayoutCache {
         placed(&0).or_else(|| segments.keys().filter_map(placed).min())
     }
 
-    /// The oldest query whose absences hold for an IO that begins now.
+    /// The oldest query whose "not placed" results an IO that begins now may trust.
     pub(crate) fn oldest_trusted(&self) -> LayoutQuery {
         match self.live {
             Some(_) => LayoutQuery(self.next_query.load(Ordering::SeqCst)),
@@ -131,12 +138,12 @@ impl LayoutCache {
         }
     }
 
-    /// What the cache says, however old it is.
+    /// Looks up a chunk, accepting a cached absence of any age.
     fn cached(&self, chunk: ChunkIndex) -> LayoutLookup {
         self.lookup(chunk, LayoutQuery::FIRST)
     }
 
-    /// Ignores an absence that was found before the query `oldest`.
+    /// Looks up a chunk. An absence reported by a query older than `oldest` counts as `Unknown`.
     pub(crate) fn lookup(&self, chunk: ChunkIndex, oldest: LayoutQuery) -> LayoutLookup {
         let segments = self.segments.read();
         match segments.get(&segment_of(chunk).0) {
@@ -184,7 +191,7 @@ impl LayoutCache {
         self.ask(mds, request).await
     }
 
-    /// A request for no segments of the layer.
+    /// A request template for this layer, with an empty range of segments.
     pub(crate) fn request(&self) -> mds::GetLayoutRequest {
         mds::GetLayoutRequest {
             layer: self.layer.0,

@@ -1,10 +1,13 @@
-//! Remembers which log index a follower must have applied to serve a range (ADR 0034). Pure.
+//! Tracks which log index a follower must have applied before it may serve a read of a given range
+//! (ADR 0034). This module does no IO.
 //!
-//! Followers apply late. With one index for a copyset, they could serve nothing under a write load.
-//! So the newest writes are kept with their ranges, and older ones raise the copyset's *base*.
+//! Followers apply entries later than the leader. With a single index per copyset, they could serve
+//! no reads under a write load. The most recent writes are therefore kept with their ranges, and
+//! only older writes raise the copyset's *base* index, which every read needs.
 //!
-//! Invariants: a range's index is at least that of every completed write to it. Indexes count only
-//! within their term. Memory grows with the copysets that are read nearby, not with the volume.
+//! Invariants: a range's index is at least that of every completed write to the range. An index is
+//! valid only within its term. Memory grows with the number of copysets whose reads go to a nearby
+//! replica, not with the size of the volume.
 
 use ogee_common::geometry::ChunkSpan;
 use ogee_common::id::{ChunkIndex, CopysetId, Term};
@@ -13,7 +16,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-/// Writes that are kept for a copyset, at 24 bytes each. A healthy follower lags by fewer.
+/// Number of recent writes kept per copyset, at 24 bytes each. A healthy follower lags by less.
 const RECENT_WRITES_MAX: usize = 256;
 
 /// A position in the log of the leader of `term`.
@@ -35,7 +38,8 @@ struct CopysetIndexes {
     term: Term,
     /// Every read needs this index.
     base: u64,
-    /// What the leader had applied when it was last asked. Only then does `base` cover the past.
+    /// The leader's applied index when it was last asked. Until the leader has been asked, `base`
+    /// may not cover earlier writes.
     applied: Option<u64>,
     recent: VecDeque<RecentWrite>,
 }
@@ -45,7 +49,8 @@ struct CopysetIndexes {
 pub(crate) struct ReadIndexes(Mutex<BTreeMap<CopysetId, CopysetIndexes>>);
 
 impl ReadIndexes {
-    /// Ignores an earlier term: the index from a later leader covers it.
+    /// Applies `change` to the copyset's indexes for `term`. An update from an earlier term is
+    /// ignored, because the index from the later leader covers it.
     fn change(&self, copyset: CopysetId, term: Term, change: impl FnOnce(&mut CopysetIndexes)) {
         let mut all = self.0.lock();
         let indexes = all.entry(copyset).or_default();
@@ -57,7 +62,7 @@ impl ReadIndexes {
         }
     }
 
-    /// Records how far the leader was behind its read barrier.
+    /// Records the indexes that the leader reported after passing its read barrier.
     pub(crate) fn learn(&self, copyset: CopysetId, leader: ReadIndexReply) {
         self.change(copyset, leader.term, |indexes| {
             indexes.base = indexes.base.max(leader.visible);
@@ -65,19 +70,20 @@ impl ReadIndexes {
         });
     }
 
-    /// Whether the leader has said that it has applied this entry.
+    /// Whether the leader has reported that it has applied the entry `at`.
     pub(crate) fn is_applied(&self, copyset: CopysetId, at: ReadIndex) -> bool {
         let all = self.0.lock();
         all.get(&copyset)
             .is_some_and(|known| known.term == at.term && known.applied >= Some(at.index))
     }
 
-    /// Records an OpenLayer. Abandoned writes to any range may precede it.
+    /// Records the index of an OpenLayer entry. Every read needs this index, because abandoned
+    /// writes to any range may precede it.
     pub(crate) fn opened(&self, copyset: CopysetId, at: ReadIndex) {
         self.change(copyset, at.term, |indexes| indexes.base = indexes.base.max(at.index));
     }
 
-    /// Records a write or a zeroing. Call it before that leaves the write order.
+    /// Records a completed write or zeroing. Call this before the write leaves the write order.
     pub(crate) fn written(&self, copyset: CopysetId, span: &ChunkSpan, at: ReadIndex) {
         self.change(copyset, at.term, |indexes| {
             if indexes.applied.is_none() {
@@ -94,7 +100,8 @@ impl ReadIndexes {
         });
     }
 
-    /// What a read of `span` needs. `None` until the leader has been asked.
+    /// The index that a follower must have applied to serve a read of `span`. Returns `None` until
+    /// the leader has been asked for its read index.
     pub(crate) fn needed(&self, copyset: CopysetId, span: &ChunkSpan) -> Option<ReadIndex> {
         let all = self.0.lock();
         let indexes = all.get(&copyset).filter(|indexes| indexes.applied.is_some())?;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A volume warns at most this often that its writes wait.
+/// Minimum interval between a volume's warnings that its writes are waiting for space.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Where a request needs space.
@@ -19,10 +19,10 @@ pub(crate) enum SpaceNeed {
     Segment,
 }
 
-/// The requests that wait with the same need.
+/// The requests that are waiting for space in the same place.
 #[derive(Debug, Default)]
 pub(crate) struct SpaceQueue {
-    /// Held by the request that is sent next. The lock is fair.
+    /// Held by the request that will be retried next. The lock is fair, so requests retry in order.
     pub(crate) turn: tokio::sync::Mutex<()>,
     pub(crate) released: Notify,
 }

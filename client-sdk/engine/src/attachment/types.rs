@@ -19,8 +19,8 @@ pub enum OpenMode {
         /// Take it from another client that has it attached.
         steal: bool,
     },
-    /// Read and write, continuing a holder. The MDS refuses (`attached`, `fenced`) unless that
-    /// holder has the volume now.
+    /// Read and write, as the same holder as an earlier attach. The MDS refuses (`attached`,
+    /// `fenced`) unless that holder still has the volume.
     Resume,
     /// Like `Resume`, but it also ends a migration to this holder, and fences its source. See
     /// [`crate::Volume::begin_migration`].
@@ -29,22 +29,24 @@ pub enum OpenMode {
     ReadOnly,
 }
 
-/// For whom a volume is opened for writing. See `docs/internals/ownership.md`.
+/// Identifies who opens a volume for writing. See `docs/internals/ownership.md`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AttachOptions {
-    /// The MDS refuses (`in-use`) if the volume has another owner. A tool names none.
+    /// The VM, claim or mapping that uses the volume; tools pass `None`. The MDS refuses (`in-use`)
+    /// if the volume has another owner.
     pub owner: Option<Owner>,
     /// A random id for all attaches of one guest process; by default the client's id. A daemon
     /// saves it before its first request, so that the next daemon can resume or release it.
     pub holder: Option<NonZeroU64>,
-    /// For a guest with caches: the [`AttachInfo::boot`] that it had. The MDS refuses (`fenced`) an
-    /// open or a migration if anything else may have changed the volume since.
+    /// For a guest that has cached data: the [`AttachInfo::boot`] of its earlier attach. The MDS
+    /// refuses (`fenced`) an open or a migration if anyone else may have changed the volume since.
     pub boot: Option<AttachEpoch>,
-    /// How often the guest has migrated, counting the way here. With `boot`, this tells it from a
-    /// source that was left behind.
+    /// Number of the guest's migrations, including the one to this host. Together with `boot`, it
+    /// distinguishes the current guest from a stale migration source.
     pub migrations: u64,
-    /// The holder's last known epoch, or 0. By it the MDS knows a late request, and after a
-    /// recovery the holder. A resume then also restores the volume's boot epoch from `boot`.
+    /// The holder's last known attach epoch, or 0. The MDS uses it to detect a delayed request, and
+    /// to recognise the holder after a metadata recovery. In that case a resume also restores the
+    /// volume's boot epoch from `boot`.
     pub last_epoch: AttachEpoch,
     /// For the worker of a mirror. The MDS refuses (`fenced`) the open unless `holder` identifies a
     /// sync that is still running, so that a late worker cannot write to a promoted volume.
@@ -116,11 +118,12 @@ pub struct AttachInfo {
     pub volume: VolumeId,
     /// The volume or snapshot, with its cluster.
     pub disk: DiskId,
-    /// The same with this cluster's numbers. It differs if `disk` is adopted.
+    /// Like `disk`, but always with this cluster's own ids. The two differ if `disk` was adopted.
     pub native: DiskId,
-    /// The volume's boot epoch: since then only one guest has written it, on whatever host.
+    /// The volume's boot epoch: the attach epoch since which only one guest has written the volume,
+    /// on any host.
     pub boot: AttachEpoch,
-    /// A few of the volume's pool.
+    /// A few chunkservers of the volume's pool, as initial recipients of keep-alives.
     pub(crate) chunkservers: Vec<ReplicaAddr>,
     /// The layer read and written.
     pub layer: LayerId,
@@ -143,7 +146,7 @@ pub struct AttachInfo {
 /// See [`AttachInfo::lineage`].
 pub(crate) fn lineage_of(grant: &AttachGrant) -> u64 {
     match &grant.volume {
-        // Inverted, so that it is no layer's id.
+        // Invert the snapshot's id so that it cannot collide with a layer id.
         _ if grant.snapshot != 0 => !grant.snapshot,
         Some(volume) if volume.layer == grant.layer && volume.lineage != 0 => volume.lineage,
         _ => grant.layer,

@@ -24,7 +24,7 @@ use tokio::sync::oneshot;
 struct OrderedWrite {
     range: Range<u64>,
     blocks_reads: bool,
-    /// Dropped when the entry goes, which wakes the receivers.
+    /// Dropped together with this entry, which wakes the receivers.
     waiters: Vec<oneshot::Sender<()>>,
 }
 
@@ -66,13 +66,15 @@ impl WriteOrder {
         QueuedWrite { order: self.clone(), number, range }
     }
 
-    /// Waits for the present writes that overlap `range` and block reads. Cancellation-safe.
+    /// Waits for the currently queued writes that overlap `range` and block reads.
+    /// Cancellation-safe.
     pub async fn ready_to_read(&self, range: Range<u64>) {
         let next = self.0.lock().next;
         self.wait_below(next, |write| write.blocks_reads && write.overlaps(&range)).await;
     }
 
-    /// Whether the present writes that overlap `range`, if there are any, end within `time_limit`.
+    /// Waits up to `time_limit` for the currently queued writes that overlap `range`. Returns
+    /// whether all of them have ended.
     pub(crate) async fn ends_within(&self, range: &Range<u64>, time_limit: Duration) -> bool {
         let next = {
             let state = self.0.lock();
@@ -85,7 +87,7 @@ impl WriteOrder {
         !time_limit.is_zero() && tokio::time::timeout(time_limit, ended).await.is_ok()
     }
 
-    /// Waits for all writes that are queued now. It holds up no later one.
+    /// Waits for all writes that are queued now, without delaying later writes.
     pub fn drained(self: &Arc<Self>) -> impl Future<Output = ()> + use<> {
         let order = Arc::clone(self);
         let next = order.0.lock().next;
@@ -108,7 +110,8 @@ impl WriteOrder {
         let mut state = self.0.lock();
         let (_, entry) = state.active.range_mut(..number).find(|(_, entry)| blocks(entry))?;
         let (sender, receiver) = oneshot::channel();
-        // A write may wait for space for hours, while reads come and give up.
+        // Drop cancelled waiters before the list grows. A write may wait for space for hours, while
+        // many reads start waiting for it and give up.
         if entry.waiters.len() == entry.waiters.capacity() {
             entry.waiters.retain(|waiter| !waiter.is_closed());
         }

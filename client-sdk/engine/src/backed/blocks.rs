@@ -1,4 +1,5 @@
-//! Finds a backup block's range in the cluster, and compares the two page by page.
+//! Maps a backup block to its range in a chunk, and compares the block with the cluster's content
+//! page by page.
 
 use crate::attachment::layout::chunk_at;
 use crate::backup_source::BackupParent;
@@ -44,7 +45,8 @@ impl BackupParent {
     }
 }
 
-/// What the plain device shows in a block's range. `None` if a page is damaged.
+/// Reads a backup block's range from the cluster, ignoring the backup. Returns `None` if a page is
+/// damaged.
 pub(crate) async fn read_block(
     path: DataPath<'_>,
     copyset: CopysetId,
@@ -59,7 +61,8 @@ pub(crate) async fn read_block(
     }
 }
 
-/// Whether a page of a block differs from what the cluster has `shown`, if anything.
+/// Whether page number `page` of `content` differs from the same page of `shown`, the data read
+/// from the cluster. True if `shown` is `None`.
 pub(crate) fn differs(content: &[u8], shown: Option<&[u8]>, page: usize) -> bool {
     shown.is_none_or(|shown| shown.chunks(PAGE).nth(page) != content.chunks(PAGE).nth(page))
 }

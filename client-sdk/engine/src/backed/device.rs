@@ -161,7 +161,8 @@ impl<'a> BackedDevice<'a> {
         Self { plain: DataPath { is_backed: true, ..plain }, backup }
     }
 
-    /// Whether the plain device is known to show the right content in a span of a lazy clone.
+    /// Whether every block in a span of a lazy clone is settled, so that the plain device alone
+    /// returns the right content.
     fn is_settled(&self, span: &ChunkSpan) -> bool {
         let block_of =
             |offset: u32| self.backup.parent.block_of(chunk_start(span.chunk) + u64::from(offset));
@@ -194,7 +195,8 @@ impl<'a> BackedDevice<'a> {
         let mut hidden_layers = self.plain.at.chain.iter().rev().take(hidden.layers.into());
         let changed = match since {
             None => None,
-            // Nobody knows yet where the backup differs from the parent.
+            // `since` lies in a layer that the backup hides. It is not yet known where the backup
+            // differs from that layer, so report every page as changed.
             Some(since) if hidden_layers.any(|a| a.layer == since.layer) => Some(ChunkPages::all()),
             Some(_) => self.plain.page_map(copyset, chunk, since).await?.changed,
         };
@@ -202,7 +204,7 @@ impl<'a> BackedDevice<'a> {
         Ok(PageMapReply { data, zero: map.zero.intersection(&present), changed })
     }
 
-    /// Whether reads of a block do not need the backup.
+    /// Whether the cluster can serve reads of a block without the backup.
     pub(crate) async fn has_block(&self, copyset: CopysetId, block: u64) -> Result<bool> {
         let span = self.backup.parent.span(block);
         if self.is_settled(&span) {
@@ -212,7 +214,7 @@ impl<'a> BackedDevice<'a> {
         Ok(self.backup.parent.is_present(block, &map.data.union(&map.zero)))
     }
 
-    /// A block for an IO that waits. Prefetching slows down meanwhile.
+    /// Returns a backup block that an IO is waiting for. Prefetching is reduced during the fetch.
     async fn block(&self, copyset: CopysetId, block: u64) -> Result<BackupAnswer<Block>> {
         if let Some(content) = self.backup.cached(block) {
             return Ok(BackupAnswer::Held(content));
@@ -221,8 +223,9 @@ impl<'a> BackedDevice<'a> {
         Box::pin(self.fetch(copyset, block, self.plain.at.cluster.config.workload)).await
     }
 
-    /// A block of the backup. A clone mostly equals its parent, so it tries the cluster first. The
-    /// digest proves that content, whichever versions it comes from.
+    /// Fetches a backup block. A lazy clone mostly equals its parent, so it first reads the range
+    /// from the cluster. If that data matches the block's digest, it is correct no matter which
+    /// chunk versions it came from.
     pub(crate) async fn fetch(
         &self,
         copyset: CopysetId,
@@ -241,8 +244,9 @@ impl<'a> BackedDevice<'a> {
         backup.fetch(plain.at, block, workload).await
     }
 
-    /// Copies up a block, so that later reads do not need it. A clone gets only the pages that
-    /// differ from its parent, and nothing while that parent is lazy.
+    /// Copies up a block, so that later reads do not need the backup. For a clone, only the pages
+    /// that differ from the parent are copied, and nothing is copied while the parent is itself
+    /// lazy.
     pub(crate) async fn store(
         &self,
         copyset: CopysetId,
@@ -256,7 +260,8 @@ impl<'a> BackedDevice<'a> {
         };
         let shown = read_block(self.plain, copyset, &self.backup.parent, block).await?;
         if shown.as_ref() != Some(content) {
-            // A page that is missing now was missing before, so `shown` has the parent's.
+            // Check for missing pages after reading `shown`. A page that is missing now was also
+            // missing then, so `shown` holds the parent's content for it.
             let (_, missing) = self.read_sparse(copyset, self.backup.parent.span(block)).await?;
             let wanted = |page: usize| missing[page] && differs(content, shown.as_deref(), page);
             self.copy_up(copyset, block, content, wanted).await?;
@@ -265,7 +270,7 @@ impl<'a> BackedDevice<'a> {
         Ok(())
     }
 
-    /// Whether a byte of a chunk may be in the backup and nowhere else.
+    /// Whether the byte at `offset` of a chunk may exist only in the backup.
     fn reaches(&self, chunk: ChunkIndex, offset: u32) -> bool {
         self.backup.reaches(chunk_start(chunk) + u64::from(offset))
     }
@@ -331,7 +336,7 @@ impl<'a> BackedDevice<'a> {
         let content = match self.block(copyset, block).await? {
             BackupAnswer::Held(Some(content)) => content,
             _ if sim::injected(InjectedBug::ShowParentUnderZeros) => return Ok(()),
-            // Zeros need a copy-up only to hide a parent.
+            // A block of zeros needs a copy-up only if it must hide a parent's data.
             BackupAnswer::Held(None) if self.backup.hidden.is_some() => {
                 self.backup.parent.zeros(block)
             }
@@ -339,7 +344,8 @@ impl<'a> BackedDevice<'a> {
         };
         let in_block = (page - self.backup.parent.pages(block).start) as usize;
         match self.copy_up(copyset, block, &content, |p| p == in_block).await {
-            // The lazy layer is deleted. Either our layer was flattened, or the write fails too.
+            // The lazy layer has been deleted. Either our layer was flattened and needs no copy-up,
+            // or the write itself will fail too.
             Err(failure) if failure.kind == IoErrorKind::Closed => Ok(()),
             other => other,
         }

@@ -45,7 +45,8 @@ use tokio::sync::mpsc;
 
 /// Blocks that wait to be copied up by an open volume; more are left to the hydrator.
 const LAZY_OFFERS_MAX: usize = 256;
-/// Offered blocks that a volume remembers. At the limit it forgets all, and may copy up some twice.
+/// Number of offered blocks that a volume remembers. At this limit the set is cleared, so some
+/// blocks may be copied up twice.
 const LAZY_OFFERS_REMEMBERED: usize = 65_536;
 /// While backup reads fail or hang, how often to ask the MDS whether the backup is still needed.
 const LAZY_ASK_EVERY: Duration = Duration::from_secs(2);
@@ -93,7 +94,7 @@ pub(crate) struct LazyBackup {
     offered: Mutex<HashSet<u64>>,
     /// Set when the MDS reports that the layer is complete; never cleared.
     complete: AtomicBool,
-    /// Since when the repository has been asked, and has sent nothing.
+    /// When the oldest unanswered request to the repository began. Cleared whenever data arrives.
     silent_since: Mutex<Option<Instant>>,
     /// Time and result of the last MDS query. Locked during a query.
     asked: tokio::sync::Mutex<Option<(Instant, RestoreStatus)>>,
@@ -167,7 +168,8 @@ impl LazyBackup {
         BlockKey { repository: self.repository.clone(), digest, len: self.parent.block_len(block) }
     }
 
-    /// Caches `content` if it has the block's digest, which must be known. Returns whether it has.
+    /// Caches `content` if it matches the block's digest, and returns whether it did. Returns false
+    /// if the digest is not known yet.
     pub(crate) async fn accept(&self, block: u64, content: Bytes) -> bool {
         let Some(Some(digest)) = self.source.known_digest(block) else { return false };
         let source = self.source.clone();
@@ -180,7 +182,7 @@ impl LazyBackup {
         is_equal
     }
 
-    /// Reads a block, and retries until the repository replies. A guest's fetch goes before others.
+    /// Reads a block, retrying until the repository replies. Fetches for guests take priority.
     ///
     /// # Errors
     /// `Corrupt` if the block is damaged; the admission error if the volume is closed.
@@ -203,7 +205,8 @@ impl LazyBackup {
         let _one_at_a_time = tokio::select! {
             biased;
             mine = fetch_lock.turn.lock() => mine,
-            // Another volume fetches it, and may need the backup for longer than this one.
+            // Another volume is fetching the block, and may need the backup for longer than this
+            // volume does. Stop waiting if our layer becomes complete.
             complete = Box::pin(self.until_complete(at)) => {
                 complete?;
                 return Ok(BackupAnswer::Complete);
@@ -273,7 +276,8 @@ impl LazyBackup {
             let done = tokio::select! {
                 biased;
                 done = &mut work.0 => done,
-                // The server may be slow to refuse, or the repository's file system may hang.
+                // Do not wait for a backup that is no longer needed: the server may be slow to
+                // refuse, or the repository's file system may hang.
                 complete = Box::pin(self.until_complete(at)) => {
                     complete?;
                     return Ok(BackupAnswer::Complete);
@@ -285,7 +289,7 @@ impl LazyBackup {
                     return Ok(BackupAnswer::Held(answer));
                 }
                 Ok(Err(error)) => error,
-                // The control thread ends with the cluster.
+                // The control thread has stopped because the cluster connection was dropped.
                 Err(_) => return Err(IoErrorKind::Closed.into()),
             };
             let BackupParent { repository, backup, .. } = &self.parent;
@@ -311,7 +315,8 @@ impl LazyBackup {
         }
     }
 
-    /// Waits until the MDS says that the layer is complete. Notes the repository's progress.
+    /// Waits until the MDS reports that the layer is complete. Meanwhile, records any data arriving
+    /// from the repository as progress.
     async fn until_complete(&self, at: &Attachment) -> Result<()> {
         let mut received_bytes = self.source.received_bytes();
         loop {

@@ -1,10 +1,12 @@
-//! What an attach knows of the parent of a lazy clone (ADR 0040).
+//! An attach's state for the parent of a lazy clone (ADR 0040).
 //!
-//! A page that equals the parent's is never copied up, so it stays missing. A block is *settled*
-//! once this attach has seen that all its other missing pages are copied up. The plain device then
-//! serves it. Invariants:
-//! - A block is compared only with a complete parent. A lazy one still changes in the copysets.
-//! - Only writers settle blocks. A salvage may undo a copy-up, and it ends only their attaches.
+//! A page that equals the parent's page is never copied up, so it stays missing. A backup block
+//! is *settled* once this attach has seen that all its differing pages are present. From then on
+//! the plain device serves the block. Invariants:
+//! - A block is compared only with a complete parent, because the content that copysets hold for a
+//!   lazy parent is still changing.
+//! - Only writers settle blocks. A salvage may undo a copy-up, and it ends the attaches of writers
+//!   but not those of readers.
 
 use crate::block_device::SnapshotPosition;
 use ogee_common::id::{LayerId, VolumeSeq};
@@ -18,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[derive(Debug)]
 pub(crate) struct HiddenParent {
     pub(crate) position: SnapshotPosition,
-    /// The parent and its ancestors.
+    /// Number of hidden layers: the parent and its ancestors.
     pub(crate) layers: u8,
     is_complete: AtomicBool,
     /// A sparse bitmap of blocks.
@@ -26,24 +28,24 @@ pub(crate) struct HiddenParent {
 }
 
 impl HiddenParent {
-    /// Takes the ancestry of the lazy layer. `None` if that is empty.
+    /// Creates the state from the lazy layer's ancestry. Returns `None` if the layer has no parent.
     pub(crate) fn of(ancestry: &[Ancestor]) -> Option<Self> {
         let Ancestor { layer, seq } = *ancestry.first()?;
         Some(Self {
             position: SnapshotPosition { layer: LayerId(layer), seq: VolumeSeq(seq) },
-            // A grant with so many is rejected.
+            // Cannot overflow in practice: a grant with that many ancestors is rejected.
             layers: u8::try_from(ancestry.len()).unwrap_or(u8::MAX),
             is_complete: AtomicBool::new(false),
             settled: Mutex::default(),
         })
     }
 
-    /// Whether the MDS has said that the parent needs no backup. It tells only writers.
+    /// Whether the MDS has reported that the parent needs no backup. Only writers are told.
     pub(crate) fn is_complete(&self) -> bool {
         self.is_complete.load(Ordering::Acquire) || sim::injected(InjectedBug::TrustLazyParent)
     }
 
-    /// Returns whether this is news.
+    /// Marks the parent as complete. Returns false if it was already marked.
     pub(crate) fn complete(&self) -> bool {
         !self.is_complete.swap(true, Ordering::AcqRel)
     }

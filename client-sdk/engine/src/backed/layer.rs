@@ -1,13 +1,14 @@
 //! [`BackupLayer`]: lets the hydrator in `snapclone` find and copy up what a lazy layer lacks.
 //!
-//! It has no attach and is never fenced. It looks only at the layer's own versions up to the first
-//! seq used for writes. That is enough (ADR 0016): a page present there is present at every seq
-//! that can ever be read. A page present only at later seqs is copied up too, below them. Once the
-//! snapshot at the first seq is deleted, that seq can no longer be read. Then only the base version
-//! counts, which holds copied-up and flattened pages and is never touched by a merge.
+//! The hydrator has no attach and is never fenced. It looks only at the layer's own chunk versions
+//! up to the first seq used for writes. That is enough (ADR 0016), because a page present at that
+//! seq is present at every seq that can ever be read. A page present only at later seqs is copied
+//! up too, below those versions. Once the snapshot at the first seq is deleted, that seq can no
+//! longer be read. Then only the base version counts, which holds copied-up and flattened pages and
+//! is never touched by a merge.
 //!
-//! A clone gets only the pages that differ from its parent (ADR 0040). The parent is read by
-//! itself, never through the clone, so no write or copy-up can disturb a comparison.
+//! A clone gets only the pages that differ from its parent (ADR 0040). The parent is read directly,
+//! never through the clone, so that no write or copy-up can disturb a comparison.
 
 use crate::attachment::Attachment;
 use crate::attachment::layout::LayoutCache;
@@ -64,11 +65,11 @@ struct ParentView {
     cache: Arc<ParentCache>,
 }
 
-/// A block that the layer does not inherit as a whole.
+/// A backup block whose content may differ from what the layer inherits from its parent.
 #[derive(Debug)]
 pub struct DifferentBlock {
     block: u64,
-    /// What the parent has there. `None` without a parent, or if that is damaged.
+    /// The parent's content in this block. `None` if there is no parent or its data is damaged.
     inherited: Option<Bytes>,
 }
 
@@ -151,7 +152,8 @@ impl BackupLayer {
         self.parent.is_some()
     }
 
-    /// The MDS's count of salvages from before all work through this view. Completion needs it.
+    /// The MDS's salvage count from before any work through this view. The request that completes
+    /// the layer must carry it, because a salvage may undo copy-ups.
     pub fn salvages(&self) -> u64 {
         self.salvages
     }
@@ -163,8 +165,9 @@ impl BackupLayer {
         first..(first + together).min(self.backup.blocks())
     }
 
-    /// The blocks in `block`'s chunk that may need a copy-up: some reader misses a page of them,
-    /// and the parent has data there, or the backup `holds_data`.
+    /// Returns the blocks in `block`'s chunk that may need a copy-up. Such a block has a page that
+    /// is missing at some readable seq, and has data in the parent or, according to `holds_data`,
+    /// in the backup.
     pub fn missing_blocks<'a>(
         &'a self,
         block: u64,
@@ -238,7 +241,7 @@ impl BackupLayer {
         })
     }
 
-    /// The pages that no reader of the layer misses.
+    /// The pages of a chunk that are present at every readable seq of the layer.
     async fn present(&self, chunk: ChunkIndex) -> Result<ChunkPages> {
         let map = match self.page_map(&self.first, chunk).await {
             Err(gone) if gone.kind == IoErrorKind::Gone => self.page_map(&self.base, chunk).await?,
@@ -247,7 +250,8 @@ impl BackupLayer {
         Ok(map.data.union(&map.zero))
     }
 
-    /// `None` if there is no parent, or it has not placed the chunk.
+    /// Returns what is known about a chunk of the parent. `None` if there is no parent, or the
+    /// parent has not placed the chunk.
     async fn parent_chunk(&self, chunk: ChunkIndex) -> Result<Option<Arc<ParentChunk>>> {
         let Some(ParentView { at, key, cache }) = &self.parent else { return Ok(None) };
         if let Some(known) = cache.get(key, chunk) {
@@ -275,7 +279,8 @@ impl BackupLayer {
         DataPath { is_backed: true, ..DataPath::new(at, &self.session) }
     }
 
-    /// Every segment of the backup was placed when the layer was made.
+    /// Returns the copyset of a chunk. Every segment that the backup covers was placed when the
+    /// layer was created, so an unplaced chunk is an error.
     async fn copyset(&self, chunk: ChunkIndex) -> Result<CopysetId> {
         let placed = self.path(&self.base).copyset(chunk, Unplaced::Fine).await?;
         placed.ok_or(IoErrorKind::InvalidInput.into())

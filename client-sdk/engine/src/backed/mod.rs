@@ -7,15 +7,16 @@
 //! ```
 //! # Why quiesces and write order stay right
 //!
-//! 1. [`crate::Volume`] takes a write's permit and its turn *before* it picks a device, and keeps
-//!    both until the device returns. So a quiesce, a flush and an overlapping write also wait for a
-//!    write that is still fetching from the backup.
+//! 1. [`crate::Volume`] takes a write's permit and its place in the write order *before* it picks a
+//!    device, and keeps both until the device returns. A quiesce, a flush and an overlapping write
+//!    therefore also wait for a write that is still fetching from the backup.
 //! 2. [`device::BackedDevice`] passes each write to the plain device exactly once, with that
-//!    permit. Retries, seqs and fences are the plain device's alone.
-//! 3. Its only other change is a copy-up, which stores what every reader of every seq already sees.
-//!    So a copy-up may land at any time, during a quiesce too, and takes no permit.
-//! 4. A complete layer stays complete. An IO that found it so needs only the plain device, and one
-//!    that began earlier checks again for each span.
+//!    permit. Only the plain device handles retries, seqs and fences.
+//! 3. The only other change that it makes is a copy-up, which stores what every reader of every seq
+//!    already sees. A copy-up may therefore be applied at any time, even during a quiesce, and
+//!    takes no permit.
+//! 4. A complete layer stays complete. An IO that finds the layer complete needs only the plain
+//!    device, and an IO that began earlier checks again for each span.
 
 pub(crate) mod attach;
 mod blocks;

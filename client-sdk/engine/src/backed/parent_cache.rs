@@ -1,8 +1,9 @@
-//! [`ParentCache`]: what the hydrators of a process have read of the parents of lazy clones. With
-//! it, the clones of a template cost one read of that template, and then only their differences.
+//! [`ParentCache`] holds the page maps and block digests that a process's hydrators have read from
+//! the parents of lazy clones. With it, restoring many clones of one template reads the template
+//! once, and after that only the clones' differences.
 //!
-//! Invariant: a key names content that never changes. A parent is a complete snapshot, which only a
-//! salvage can change.
+//! Invariant: the content behind a key never changes. A parent is a complete snapshot, which only a
+//! salvage can change, so the key includes the salvage count.
 
 use crate::block_device::SnapshotPosition;
 use ogee_common::id::{ChunkIndex, LayerId, VolumeSeq};
@@ -11,10 +12,10 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// At this many the cache starts again. They cover 512 GiB of parents.
+/// The cache is cleared when it holds this many chunks, which cover 512 GiB of parents.
 const CHUNKS_MAX: usize = 32_768;
 
-/// A parent, and what else its digests depend on.
+/// Identifies a parent's content, plus the repository and block size that its digests depend on.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ParentKey {
     layer: LayerId,
@@ -35,9 +36,9 @@ impl ParentKey {
 /// What is known of one chunk of a parent.
 #[derive(Debug)]
 pub(super) struct ParentChunk {
-    /// All other pages read as zeros.
+    /// The pages that hold data. All other pages read as zeros.
     pub(super) data: ChunkPages,
-    /// Of the blocks that were read, by block.
+    /// Digests of the blocks read so far, by block number.
     pub(super) digests: Mutex<BTreeMap<u64, [u8; 32]>>,
 }
 

@@ -1,8 +1,9 @@
-//! Timeouts for bulk work, whose IOs wait behind each other for minutes on a thin link.
+//! Timeouts for bulk work, whose IOs may queue behind each other for minutes on a slow link.
 //!
-//! Such an IO fails only when the client's backlog has stopped moving. Quick IOs do not count as
-//! movement: they waited for nothing, so they cannot explain why another one is late. Bytes in a
-//! long queue do count, because a single request may take longer than the timeout.
+//! A bulk IO times out only when the client's backlog has stopped making progress. An IO that
+//! completes quickly does not count as progress, because it was not in the queue and so cannot
+//! explain why another IO is late. Bytes moving through a long network queue do count, because a
+//! single request may take longer than the timeout.
 
 use crate::block_device::IoErrorKind;
 use crate::failure::Result;

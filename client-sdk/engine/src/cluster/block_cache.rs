@@ -69,7 +69,7 @@ impl BlockLru {
     }
 }
 
-/// What all who need a block share while it is fetched.
+/// State shared by all tasks that need a block while it is being fetched.
 #[derive(Debug, Default)]
 pub(crate) struct FetchLock {
     /// Locked by the task that fetches.

@@ -6,7 +6,7 @@ use ogee_common::{rng, sim};
 use ogee_network::net::{Network, RENEWAL_INTERVAL, TlsError};
 use ogee_proto::access::{Holder, store_certificate};
 
-/// After a failure, the next attempt waits for this part of the certificate's life.
+/// After a failure, the next attempt waits for about the certificate's lifetime divided by this.
 const RETRY_PART: u32 = 1000;
 
 /// Why a certificate was not renewed. The old one stays in use.

@@ -39,7 +39,8 @@ pub struct ClusterConfig {
     pub is_behind_proxy: bool,
     /// The transport: plain TCP by default, or TLS.
     pub network: Network,
-    /// Reads prefer replicas in this zone. A host with a chunkserver is in that one's zone anyway.
+    /// Reads prefer replicas in this zone. If this host runs a chunkserver, replicas in that
+    /// chunkserver's zone are preferred as well.
     pub zone: Option<String>,
     /// Describes this client in `volume show`: host, program, pid.
     pub description: String,
@@ -51,7 +52,8 @@ pub struct ClusterConfig {
     pub io_timeout: Option<Duration>,
     /// How a write behaves when the cluster is full.
     pub workload: Workload,
-    /// A benchmark stands for a guest. So it does not give way, whatever its workload.
+    /// Set for benchmarks. A benchmark simulates a guest, so it does not yield to guest IO even if
+    /// its workload is `Bulk`.
     pub is_benchmark: bool,
     /// Whether this client enforces rate limits.
     pub limits: LimitsPolicy,

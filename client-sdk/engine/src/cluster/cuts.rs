@@ -1,10 +1,12 @@
-//! Tells a client that is cut off from a copyset that is down. Only then would another client help.
+//! Distinguishes a client that is cut off from a copyset from a copyset that is down. Failing over
+//! to another client helps only in the first case.
 
 use crate::cluster::state::ClusterState;
 use ogee_common::id::CopysetId;
 use std::collections::BTreeSet;
 
-/// By then the MDS has noticed chunkservers that are down, and has told us.
+/// How long a link must be broken before it counts as cut. By then the MDS has noticed any
+/// chunkserver that is down, and has told this client.
 const CUT_AFTER_SECONDS: u64 = 5;
 
 /// The addresses that this client has not reached for a while, not even through a relay.
@@ -38,7 +40,8 @@ pub(crate) fn cut_copysets(cluster: &ClusterState) -> BTreeSet<CopysetId> {
         if addrs.is_disjoint(&missed) {
             continue;
         }
-        // IO that is cancelled early never tries all replicas, and an unused link is forgotten.
+        // Probe every replica explicitly. IO that is cancelled early never tries all of them, and
+        // the state of an unused link is forgotten.
         addrs.iter().for_each(|addr| network.suspect(addr));
         if addrs.is_subset(&broken) {
             cut.insert(copyset);

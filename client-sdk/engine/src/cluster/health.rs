@@ -1,9 +1,9 @@
 //! Tells the MDS every second what this client experiences: IO that waits, failed reads, refused
 //! guests and broken links.
 //!
-//! Invariants: a client reports for as long as it has an open volume, so the MDS can tell "all is
-//! well" from silence. Every attempt carries the present state. Only the first failed read of a
-//! volume waits for a report, and briefly.
+//! Invariants: a client reports for as long as it has an open volume, so that the MDS can
+//! distinguish a healthy client from a silent one. Every retry of a report carries the current
+//! state. No IO waits for a report, except briefly for the first failed read of a volume.
 
 use crate::cluster::reported::ReportedVolume;
 use crate::cluster::state::ClusterState;
@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 use std::sync::Weak;
 use std::time::Duration;
 
-/// An IO that has waited this long counts as stalled, unless its queue moves. A failover takes
-/// less.
+/// An IO that has waited this long counts as stalled, unless its queue is making progress. A leader
+/// failover takes less time than this.
 const IO_STALLED_AFTER: Duration = Duration::from_secs(5);
 
 fn waiting_io(cluster: &ClusterState, volume: &ReportedVolume) -> Option<WaitingIo> {
@@ -51,7 +51,8 @@ fn report_of(cluster: &ClusterState) -> ClientReport {
     }
 }
 
-/// Tries to report now. A command may exit before its first regular report.
+/// Sends one report immediately, best effort. A short command may exit before its first regular
+/// report.
 pub(crate) async fn report_once(cluster: &ClusterState) {
     let report = report_of(cluster);
     let call = cluster.mds.call(methods::report_client, move || report.clone());
@@ -91,7 +92,8 @@ pub(crate) async fn report(weak: Weak<ClusterState>) {
     }
 }
 
-/// Measures during `time` how long packets queue on the way to some hosts, in microseconds.
+/// Measures the queueing delay to up to 16 hosts for the duration `time`. Returns pairs of
+/// chunkserver id and delay in microseconds.
 pub(crate) fn link_queues(
     cluster: &ClusterState,
     time: Duration,
@@ -107,7 +109,8 @@ pub(crate) fn link_queues(
     async move { delays.await.into_iter().flatten().collect() }
 }
 
-/// Logs when a volume's IO stalls and resumes. Apart from [`report`], which may wait for the MDS.
+/// Logs when a volume's IO stalls and resumes. This is a separate task from [`report`], which may
+/// block on the MDS.
 pub(crate) async fn log_stalls(weak: Weak<ClusterState>) {
     let mut before = BTreeSet::new();
     loop {

@@ -1,7 +1,8 @@
-//! Tells chunkservers that this client lives, for as long as it cannot tell the MDS.
+//! Sends keep-alives to chunkservers while this client cannot reach the MDS.
 //!
-//! They pass that on with their heartbeats, so the client keeps its volumes even if its guests are
-//! idle (`docs/internals/ownership.md`). The cost does not depend on the number of volumes.
+//! The chunkservers forward them in their heartbeats, so the client keeps its volumes even if its
+//! guests are idle (`docs/internals/ownership.md`). The cost does not depend on the number of
+//! volumes.
 
 use crate::cluster::config::Workload;
 use crate::cluster::routing::ReplicaAddr;
@@ -19,9 +20,10 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// Keep-alives begin when the MDS has not answered for this long. It waits for at least 5 s.
+/// Keep-alives begin when the MDS has not answered for this long. The MDS waits at least 5 s before
+/// it considers a client gone.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(2);
-/// So many chunkservers get each keep-alive. One that does not answer makes room for another.
+/// Number of chunkservers that get each keep-alive. One that does not answer is replaced.
 const LISTENERS_MAX: usize = 8;
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -32,10 +34,11 @@ pub(crate) struct MdsContact(Mutex<ContactState>);
 #[derive(Debug, Default)]
 struct ContactState {
     answered: Option<Instant>,
-    /// Since when each attach without a stream has waited for one.
+    /// For each attach that has no watch stream to the MDS, the time when it began to wait for one.
     unwatched: Vec<Weak<Instant>>,
     cluster: [u8; 16],
-    /// From grants. An empty volume has no copyset that would name any.
+    /// Chunkservers named in attach grants. They are needed because an empty volume has no copysets
+    /// from which the client could learn any.
     chunkservers: BTreeMap<ChunkserverId, SocketAddr>,
 }
 
@@ -51,8 +54,9 @@ impl MdsContact {
         state.chunkservers.extend(chunkservers.iter().map(|one| (one.chunkserver, one.addr)));
     }
 
-    /// Hold the result while an attach has no stream. An MDS that is busy or has just started
-    /// answers reports, but only a stream or a keep-alive keeps a volume.
+    /// Records that an attach has no watch stream, until the result is dropped. A busy or newly
+    /// started MDS may still answer reports, but only a stream or a keep-alive stops it from
+    /// considering the client gone.
     pub(crate) fn await_stream(&self) -> Arc<Instant> {
         let since = Arc::new(clock::now());
         self.0.lock().unwatched.push(Arc::downgrade(&since));

@@ -1,8 +1,9 @@
 //! Chooses the replica for a read: one on this host, then one in this zone, else the leader.
 //!
-//! A chunkserver is on this host if it has one of our addresses, and its zone is then ours. A
-//! replica that refuses reads is avoided for a while. So is a chunkserver that is silent, or much
-//! slower than the others, even where it leads. The pause doubles for as long as the trouble lasts.
+//! A chunkserver is on this host if it has one of the host's addresses, and its zone then counts as
+//! ours. A replica that refuses reads is avoided for a while. So is a chunkserver that does not
+//! respond or is much slower than the others, even for copysets that it leads. The pause doubles
+//! for as long as the problem persists.
 //!
 //! Invariant: the choice affects only speed. `path/nearby.rs` makes any choice safe.
 
@@ -17,13 +18,14 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// The first pause of a chunkserver. It is long enough to measure the others.
+/// Initial time for which a chunkserver is avoided. It is long enough to measure the others.
 const CHUNKSERVER_PAUSE_MIN: Duration = Duration::from_millis(100);
-/// The first pause of a replica. Single refusals are normal under a write load.
+/// Initial time for which a replica is avoided. It is short because occasional refusals are normal
+/// under a write load.
 const REPLICA_PAUSE_MIN: Duration = Duration::from_micros(100);
-/// A silent chunkserver is asked this often whether it is back.
+/// Interval between checks of whether an unresponsive chunkserver is back.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Speed is judged after a chunkserver has had reads for this long.
+/// A chunkserver's speed is evaluated once it has had reads in flight for this long.
 const SAMPLE_TIME: Duration = Duration::from_millis(500);
 /// Each read counts as this many more bytes, so that loads of different sizes can be compared.
 const READ_OVERHEAD_BYTES: u32 = 16 << 10;
@@ -32,7 +34,7 @@ const FAST_LATENCY: Duration = Duration::from_millis(2);
 const FAST_BYTES_PER_SECOND: f64 = 100e6;
 /// A chunkserver that is not fast is avoided if the others are this many times faster.
 const SLOW_FACTOR: f64 = 2.0;
-/// After this time the others are measured again.
+/// How long a measurement of the other chunkservers stays valid.
 const COMPARISON_LIFE: Duration = Duration::from_secs(30);
 
 /// How far away a chunkserver is.
@@ -47,9 +49,9 @@ pub(crate) enum Distance {
 /// Where a read goes first.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ReadSource {
-    /// A follower and its leader's term. `None` stands for the leader.
+    /// The follower to read from, and its leader's term. `None` means the leader.
     pub(crate) follower: Option<(ReplicaAddr, Term)>,
-    /// What the read's time will tell.
+    /// The speed sample to which the read's duration is added, if any.
     pub(crate) measures: Option<SpeedOf>,
 }
 
@@ -72,7 +74,7 @@ pub(crate) enum FollowerFault {
 #[derive(Debug, Default)]
 struct Pause {
     until: Option<Instant>,
-    /// Zero once the trouble is over.
+    /// Length of the last pause; reset to zero once the problem is over.
     length: Duration,
 }
 
@@ -87,7 +89,7 @@ impl Pause {
     }
 }
 
-/// The times of some reads.
+/// Timing statistics for a series of reads.
 #[derive(Debug, Default)]
 struct SpeedSample {
     first_end: Option<Instant>,
@@ -108,12 +110,13 @@ impl SpeedSample {
         self.bytes += f64::from(len + READ_OVERHEAD_BYTES);
     }
 
-    /// Reads that were in flight together may end together, and belong in one sample.
+    /// Whether the sample is complete without a read that started at `began`. Reads that were in
+    /// flight together may complete together, so they must stay in one sample.
     fn is_complete_before(&self, began: Instant) -> bool {
         self.busy >= SAMPLE_TIME && self.first_end <= Some(began)
     }
 
-    /// Unlike the latency, this does not get worse with a deep queue.
+    /// Throughput while busy. Unlike the latency, it does not get worse with a deep queue.
     fn bytes_per_second(&self) -> f64 {
         self.bytes / self.busy.as_secs_f64()
     }
@@ -131,12 +134,12 @@ struct KnownChunkserver {
     zone: Option<String>,
     distance: Distance,
     last_served: Option<Instant>,
-    /// Set while it is silent.
+    /// When to check the chunkserver next. Set only while it is unresponsive.
     next_check: Option<Instant>,
     pause: Pause,
     replica_pauses: BTreeMap<CopysetId, Pause>,
     own_speed: SpeedSample,
-    /// Of the reads that went elsewhere in its last pause.
+    /// Speed of the reads that went to other chunkservers during this one's last pause.
     others_speed: SpeedSample,
 }
 
@@ -147,7 +150,8 @@ impl KnownChunkserver {
         self.others_speed = SpeedSample::default();
     }
 
-    /// Calls `check` if it is time to ask a silent chunkserver again.
+    /// Whether reads should avoid this chunkserver. Calls `check` if it is unresponsive and the
+    /// next check is due.
     fn is_avoided(&mut self, now: Instant, check: impl FnOnce()) -> bool {
         if self.next_check.is_some_and(|at| at <= now) {
             self.next_check = Some(now + CHECK_INTERVAL);
@@ -160,7 +164,8 @@ impl KnownChunkserver {
         self.replica_pauses.get(&copyset).is_some_and(|pause| pause.covers(now))
     }
 
-    /// All disks may be slow, or this host busy. Only the others, under the same load, show that.
+    /// Decides whether to avoid this chunkserver for being slow. It is compared with the others
+    /// under the same load, because all disks may be slow or this host may be busy.
     fn judge_speed(&mut self, now: Instant) {
         let next = SpeedSample { last_end: self.own_speed.last_end, ..SpeedSample::default() };
         let own = std::mem::replace(&mut self.own_speed, next);
@@ -182,7 +187,8 @@ impl KnownChunkserver {
 pub(crate) struct Locality(Mutex<BTreeMap<ChunkserverId, KnownChunkserver>>);
 
 impl Locality {
-    /// `own_zone` counts beside the zones of this host's chunkservers.
+    /// Updates the chunkservers' addresses, zones and distances from `list`. Our zones are
+    /// `own_zone` and those of the chunkservers on this host.
     pub(crate) fn learn(&self, list: &CopysetList, own_zone: Option<&str>) {
         let mut all = self.0.lock();
         for replica in list.copysets.iter().flat_map(|copyset| &copyset.replicas) {
@@ -215,8 +221,9 @@ impl Locality {
         self.0.lock().get(&chunkserver).map_or(Distance::Far, |known| known.distance)
     }
 
-    /// The leader serves if all replicas are equally near. No read waits for a chunkserver that was
-    /// silent: `check` must ask it in the background, and call [`Self::heard`] if it answers.
+    /// Chooses the replica for a read; the leader if all replicas are equally near. Reads never
+    /// wait for a chunkserver that was unresponsive. Instead, `check` must probe it in the
+    /// background and call [`Self::heard`] if it answers.
     pub(crate) fn choose(
         &self,
         routes: &RouteTable,
@@ -299,7 +306,8 @@ impl Locality {
         self.0.lock().get(&chunkserver).is_some_and(|known| known.last_served > Some(time))
     }
 
-    /// Begins a pause of at least the time that was lost. Reads that fail together count once.
+    /// Records a failed follower read, and avoids the follower for at least the time that the read
+    /// lost. Concurrent reads that fail together count once.
     pub(crate) fn failed(
         &self,
         at: ChunkserverId,

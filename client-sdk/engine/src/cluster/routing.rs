@@ -50,7 +50,7 @@ struct Route {
     leader: Option<ChunkserverId>,
     term: Term,
     suspect: Option<(ChunkserverId, Term)>,
-    /// The MDS says that no replica is left.
+    /// Whether the MDS has reported that no replica is left.
     is_lost: bool,
 }
 
@@ -80,7 +80,8 @@ impl RouteTable {
         self.0.lock().get(&copyset).map(|r| r.replicas.clone()).unwrap_or_default()
     }
 
-    /// Whether a later term has a leader, or the replica of `target` is gone.
+    /// Whether `target` is obsolete, because a later term is known or its replica has left the
+    /// copyset.
     pub(crate) fn is_outdated(&self, copyset: CopysetId, target: &LeaderTarget) -> bool {
         let map = self.0.lock();
         map.get(&copyset).is_none_or(|route| {
@@ -92,15 +93,15 @@ impl RouteTable {
         self.0.lock().get(&copyset).is_some_and(|route| route.is_lost)
     }
 
-    /// Forgets the replicas on chunkservers that were declared lost. If those still run, cut off
-    /// from the MDS, they would acknowledge writes that nobody else ever sees.
+    /// Forgets the replicas on chunkservers that were declared lost. If such chunkservers are still
+    /// running, cut off from the MDS, they would acknowledge writes that no other client ever sees.
     pub(crate) fn remove_chunkservers(&self, lost: &[u32]) {
         for route in self.0.lock().values_mut() {
             route.replicas.retain(|replica| !lost.contains(&replica.chunkserver.0));
         }
     }
 
-    /// Where the known replicas are.
+    /// The id and address of every chunkserver that has a known replica.
     pub(crate) fn chunkservers(&self) -> std::collections::BTreeSet<(ChunkserverId, SocketAddr)> {
         let map = self.0.lock();
         map.values().flat_map(|route| &route.replicas).map(|r| (r.chunkserver, r.addr)).collect()

@@ -22,10 +22,11 @@ pub(crate) struct ClusterState {
     pub(crate) client: u64,
     pub(crate) contact: MdsContact,
     pub(crate) routes: RouteTable,
-    /// The addresses of chunkservers that the MDS last said it does not hear.
+    /// Addresses of the chunkservers from which the MDS last reported that it gets no heartbeats.
     pub(crate) silent: Mutex<BTreeSet<String>>,
     pub(crate) locality: Locality,
-    /// Volumes on different chunkservers still share this host's link.
+    /// Detects whether other volumes of this client are active. They share this host's network link
+    /// even if they use different chunkservers.
     pub(crate) neighbours: Neighbours,
     pub(crate) volumes: OpenVolumes,
     pub(crate) refused: RefusedVolumes,
@@ -36,7 +37,8 @@ pub(crate) struct ClusterState {
 }
 
 impl ClusterState {
-    /// Stores where the replicas of these copysets are. Each can relay to the others.
+    /// Stores the replica locations of these copysets, and registers each replica as a relay to the
+    /// other replicas of its copyset.
     pub(crate) fn learn_copysets(&self, list: &ogee_proto::mds::CopysetList) {
         let copysets = &list.copysets;
         self.locality.learn(list, self.config.zone.as_deref());
@@ -44,14 +46,15 @@ impl ClusterState {
         for copyset in copysets {
             let addrs: Vec<String> = copyset.replicas.iter().map(|r| r.addr.clone()).collect();
             self.config.network.add_relays(&addrs);
-            // If the link between two hosts is cut, only the arbiter reaches both.
+            // With two replicas, a cut link between their hosts leaves only the MDS (the arbiter)
+            // able to reach both, so register it as a relay too.
             for addr in addrs.iter().filter(|_| addrs.len() == 2) {
                 self.config.network.add_relays_to(addr, self.mds.addrs());
             }
         }
     }
 
-    /// Where control work is spawned.
+    /// The runtime of the control thread.
     pub(crate) fn control(&self) -> &Handle {
         &self.control.handle
     }

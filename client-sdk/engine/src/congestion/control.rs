@@ -1,37 +1,44 @@
-//! The control law: how large a window should be, judged by its requests' latency. Pure.
+//! The congestion control law, which sizes a window from the latency of its requests. It does no
+//! IO.
 //!
-//! A window is the measured rate times a target latency, plus a few bytes. The target is the
-//! latency of the empty path, its *base*, plus a short queue. ADR 0033 gives the reasons.
+//! A window is the measured rate times a target latency, plus a small increment. The target is the
+//! latency of the empty path, called the *base*, plus a short queueing delay. A
+//! volume's *neighbours* are the other active volumes that compete with it. ADR 0033 gives the
+//! reasons.
 //!
 //! Times are microseconds. Instants count from the Unix epoch, so that all clients probe together.
 
-/// The queue of a volume without neighbours: it rides out pauses, and is far below any timeout.
+/// Queueing delay allowed to a volume without neighbours. It is long enough to ride out brief
+/// pauses, and far below any timeout.
 const QUEUE_ALONE: u64 = 200_000;
-/// The lowest target of a guest with neighbours. On a short path, rivals thus have the same target,
-/// whatever their probes say.
+/// Lowest target latency of a guest with neighbours. It gives competing volumes on a short path the
+/// same target, even if their probes measured different bases.
 const TARGET_SHARED_MIN: u64 = 11_000;
-/// A fast path needs no more queue than this, so its target may be lower still.
+/// A fast path needs no more than this many bytes queued, so its target may be below
+/// `TARGET_SHARED_MIN`.
 const QUEUE_BYTES_ENOUGH: u64 = 2 << 20;
-/// The longest queue of a guest with neighbours.
+/// Longest queueing delay allowed to a guest with neighbours.
 const QUEUE_SHARED_MAX: u64 = 80_000;
 /// The window before anything is measured.
 const INITIAL_BYTES_ALONE: u64 = 3 << 20;
 const INITIAL_BYTES_SHARED: u64 = 256 << 10;
-/// The fastest of so many probes in a row counts. The first may meet queues that still drain.
+/// Number of consecutive probes, of which the fastest is used. The first probe may be delayed by
+/// queues that are still draining.
 const PROBES: u32 = 2;
-/// The base is measured after about this many times its length, within the following bounds. Most
-/// paths get the shortest period, so that no rival keeps its queue while the others probe.
+/// The base is measured again after about this many times its own length, within the bounds below.
+/// Most paths get the shortest period, so that competing volumes probe together and none of them
+/// keeps a queue while the others measure.
 const PROBE_AFTER_BASES: u64 = 16;
 const PROBE_PERIOD_MIN: u64 = 1 << 20;
 const PROBE_PERIOD_MAX: u64 = 1 << 24;
-/// A guest's smallest window, which admits three pieces. Fewer tend to travel together, and leave
-/// each hop idle in turn.
+/// A guest's smallest window, in half units, which admits three pieces. Fewer pieces tend to travel
+/// together and leave each hop idle in turn.
 const GUEST_HALF_UNITS_MIN: u64 = 5;
-/// A window of so few units may suffer from a base that is too low.
+/// If the window shrinks to this many units, the base may have been underestimated.
 const SQUEEZED_UNITS: u64 = 4;
 const SECOND: u64 = 1_000_000;
 
-/// Whom a window must leave room for.
+/// How much room a window must leave for other volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sharing {
     /// No other volume is active.
@@ -42,16 +49,16 @@ pub(crate) enum Sharing {
     Yielding,
 }
 
-/// A request, as of when it entered the window.
+/// A request's state at the time when it entered the window.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Sent {
     pub(crate) at: u64,
     pub(crate) bytes: u64,
-    /// Including this request.
+    /// Bytes in flight, including this request.
     pub(crate) in_flight: u64,
     /// Set by [`WindowControl::sending`].
     pub(crate) round: u64,
-    /// It travels alone, to measure the base.
+    /// Whether the request is a probe, which is sent alone to measure the base latency.
     pub(crate) is_probe: bool,
 }
 
@@ -62,7 +69,7 @@ struct Round {
     requests: u64,
     bytes: u64,
     latency: u64,
-    /// The most bytes in flight. Their mean at sending would miss half of each batch.
+    /// Peak number of bytes in flight. The mean at sending time would miss half of each batch.
     peak: u64,
 }
 
@@ -71,12 +78,13 @@ pub(crate) struct WindowControl {
     /// The smallest window, in bytes.
     unit: u64,
     pub(crate) sharing: Sharing,
-    /// Bytes per second in the last two rounds. The higher counts, so one slow flush is ignored.
+    /// Bytes per second in the last two rounds. The higher rate is used, so that one slow flush is
+    /// ignored.
     rates: Option<[u64; 2]>,
-    /// The mean of the last round.
+    /// Mean latency of the last round.
     latency: Option<u64>,
     base: Option<u64>,
-    /// The probes of the present series, and their lowest latency.
+    /// Number of probes answered in the current series; `fastest_probe` is their lowest latency.
     probes: u32,
     fastest_probe: u64,
     probed_at: u64,
@@ -98,7 +106,7 @@ impl WindowControl {
         }
     }
 
-    /// How long requests took lately.
+    /// The mean latency of the last round, or a default before the first round.
     pub(crate) fn latency(&self) -> u64 {
         self.latency.unwrap_or(QUEUE_ALONE)
     }
@@ -110,8 +118,8 @@ impl WindowControl {
     fn target(&self) -> u64 {
         let base = self.base.unwrap_or(0);
         let time_of = |bytes| bytes * SECOND / self.rate().unwrap_or(0).max(1);
-        // A write also waits for the flushes in progress, so the queue must grow with the base. But
-        // not with the time that the probe's own bytes took.
+        // A write also waits for disk flushes in progress, so the allowed queueing delay must grow
+        // with the base. Exclude the time that the probe's own bytes took to transfer.
         let flushes = 2 * base.saturating_sub(time_of(self.unit) * 5 / 4);
         let least = TARGET_SHARED_MIN.saturating_sub(base).min(time_of(QUEUE_BYTES_ENOUGH));
         let shared = flushes.clamp(least, QUEUE_SHARED_MAX);
@@ -129,17 +137,19 @@ impl WindowControl {
             return if is_alone { INITIAL_BYTES_ALONE } else { INITIAL_BYTES_SHARED };
         };
         let carried = rate.saturating_mul(self.target()) / SECOND;
-        // A small window gains more from this than a large one. So rivals converge.
+        // This increment is relatively larger for a small window than for a large one, which makes
+        // the windows of competing volumes converge.
         let extra = carried.saturating_mul(self.unit).isqrt() / 2;
         let half_units = if self.sharing == Sharing::Yielding { 2 } else { GUEST_HALF_UNITS_MIN };
         (carried + extra).max(half_units * self.unit / 2)
     }
 
-    /// Whether the window should drain now, and then send a probe. One that is not full holds
-    /// nothing back, and so needs no base.
+    /// Whether the window should drain now and then send a probe. A window that is not full delays
+    /// nothing, so it needs no base.
     ///
-    /// Even the first probe waits for a period to begin. At any other time it would take the queue
-    /// of others for the base, and the window would then add to that queue.
+    /// Even the first probe waits for the start of a period, when other clients drain too. At any
+    /// other time it would include their queues in the base, and the window would then add to those
+    /// queues.
     pub(crate) fn wants_probe(&self, now: u64, is_full: bool) -> bool {
         if self.probes > 0 {
             return true;
@@ -155,19 +165,20 @@ impl WindowControl {
         now / period > self.probed_at / period && now % period < 2 * latency
     }
 
-    /// Makes a request a part of the present round.
+    /// Assigns a request to the current round.
     pub(crate) fn sending(&mut self, sent: &mut Sent) {
         sent.round = self.round.number;
         self.round.peak = self.round.peak.max(sent.in_flight);
     }
 
-    /// Learns from a request that has succeeded.
+    /// Updates the estimates with the latency of a successful request.
     pub(crate) fn answered(&mut self, sent: &Sent, now: u64) {
         let latency = now.saturating_sub(sent.at).max(1);
         if sent.is_probe {
             return self.probe_answered(latency, now);
         }
-        // Only a little of this request's speed can have been luck.
+        // Any request's latency bounds the base, with a margin because it may have been fast by
+        // chance.
         self.base = self.base.map(|base| base.min(latency * 3 / 2));
         let round = &mut self.round;
         if sent.round != round.number {
@@ -188,7 +199,7 @@ impl WindowControl {
         // Little's law.
         let rate = round.peak * SECOND / latency;
         let last = self.rates.map_or(rate, |[_, newer]| newer);
-        // Without a queue, a lower rate only means that less was asked for.
+        // Below the target latency, a lower rate only means lower demand, so keep the old rate.
         self.rates = Some([last, if latency < self.target() { rate.max(last) } else { rate }]);
         self.latency = Some(latency);
     }
@@ -200,8 +211,9 @@ impl WindowControl {
             return;
         }
         let probed = std::mem::replace(&mut self.fastest_probe, u64::MAX);
-        // It rises slowly, because probes may have met the queues of others. A path that has really
-        // become much longer also squeezes the window.
+        // Raise the base slowly, and ignore outliers, because probes may have waited in the queues
+        // of other clients. If the path has really become much slower, the window becomes tiny, and
+        // then the outlier is accepted.
         let is_squeezed = self.window() <= SQUEEZED_UNITS * self.unit;
         self.base = Some(match self.base {
             Some(base) if probed > 2 * base && !is_squeezed => base,

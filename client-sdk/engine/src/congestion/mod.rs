@@ -1,11 +1,14 @@
-//! Congestion control: keeps a volume's queue in its client, where it delays nobody else.
+//! Congestion control, which keeps a volume's queued IO in its client, where it delays no other
+//! volume.
 //!
 //! A volume has one window for each chunkserver and kind of IO, shared by all its handles. Volumes
-//! share no window. They find their shares by the delay that they cause each other, as TCP
-//! connections do. So it does not matter where a neighbour runs (ADR 0033).
+//! do not share windows. Like TCP connections, they find their fair shares from the delay that they
+//! cause each other, so it does not matter on which host a competing volume (a *neighbour*) runs
+//! (ADR 0033).
 //!
-//! This file is the shell around the pure `window.rs` and `control.rs`. Invariant: a window only
-//! delays the first attempt of a request. No promise about order or durability depends on it.
+//! This file adds locking and waiting to `window.rs` and `control.rs`, which do no IO. Invariant: a
+//! window only delays the first attempt of a request. No guarantee of order or durability depends
+//! on it.
 
 mod control;
 #[cfg(test)]
@@ -26,12 +29,13 @@ use std::time::Duration;
 use window::{Grant, Window};
 pub(crate) use window::{PIECE_BYTES_MIN, StreamId};
 
-/// Microseconds for which a sign of neighbours counts. Not every chunkserver sees them.
+/// How long a report of neighbours stays in effect, in microseconds. It is remembered because not
+/// every chunkserver sees the neighbours.
 const NEIGHBOURS_REMEMBERED: u64 = 2_000_000;
-/// Microseconds between two looks for neighbours in this client.
+/// Interval between checks for neighbours within this client, in microseconds.
 const LOOK_INTERVAL: u64 = 100_000;
 
-/// Requests whose latencies can be compared.
+/// Kinds of requests. Each has its own windows, because only latencies of one kind are comparable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Traffic {
     Read,
@@ -45,7 +49,7 @@ pub(crate) struct WindowKey {
     /// `None` while the leader is unknown.
     pub(crate) chunkserver: Option<ChunkserverId>,
     pub(crate) traffic: Traffic,
-    /// Small IO does not wait behind large IO of its own volume.
+    /// Small IO has its own windows, so that it does not wait behind large IO of the same volume.
     pub(crate) is_small: bool,
     pub(crate) gives_way: bool,
 }
@@ -79,7 +83,8 @@ impl WindowTable {
         window
     }
 
-    /// Hands out all room. An IO that nobody polls then looks like a request without an answer.
+    /// Grants all free room in a window to queued IOs. If such an IO is not polled, its grant looks
+    /// like an unanswered request.
     fn dispatch(&mut self, key: WindowKey, now: u64) {
         while !self.mailboxes.is_empty()
             && let Some((number, grant)) = self.window(key, now).next(now)
@@ -117,7 +122,7 @@ impl Windows {
         self.created_unix_micros + clock::micros(self.created.elapsed())
     }
 
-    /// While it is urgent, the attach ignores its neighbours.
+    /// Sets whether the attach is urgent. An urgent attach ignores its neighbours.
     pub(crate) fn set_urgent(&self, is_urgent: bool) {
         self.table.lock().is_urgent = is_urgent;
     }
@@ -127,7 +132,8 @@ impl Windows {
         self.table.lock().shared_until = self.now() + NEIGHBOURS_REMEMBERED;
     }
 
-    /// Asks for room for the bytes `range`. Now and then asks whether the client `has_neighbours`.
+    /// Requests room in a window for the bytes `range`. Calls `has_neighbours` at most once per
+    /// `LOOK_INTERVAL` to learn whether other volumes of this client are active.
     pub(crate) fn enter(
         self: &Arc<Self>,
         key: WindowKey,
@@ -144,7 +150,8 @@ impl Windows {
             if has_neighbours() {
                 table.shared_until = now + NEIGHBOURS_REMEMBERED;
             } else if had_neighbours {
-                // An idle volume hears nothing. Its next burst must wait for replies to tell.
+                // An idle volume gets no replies that could report neighbours. Assume that they are
+                // still there until the replies to its next burst have arrived.
                 table.shared_until = table.shared_until.max(table.next_look);
             }
         }
@@ -176,7 +183,8 @@ impl QueuedIo {
     pub(crate) async fn next(&self) -> WindowPermit {
         let Place { windows, key, .. } = &self.place;
         loop {
-            // If the requests in flight hang, no answer hands out their room.
+            // Dispatch again after a timeout, because if the requests in flight hang, no reply will
+            // trigger it.
             let time_limit = {
                 let now = windows.now();
                 let mut table = windows.table.lock();
@@ -229,7 +237,7 @@ impl WindowPermit {
         Self { piece, was_queued: false, place, sent, has_succeeded: false }
     }
 
-    /// Frees the room, and lets the window learn from the request's latency.
+    /// Frees the room, and updates the window with the request's latency.
     pub(crate) fn succeeded(mut self) {
         self.has_succeeded = true;
     }

@@ -23,7 +23,7 @@ pub(super) struct Hardware {
 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Writer {
-    /// `None`: without a window.
+    /// `None` means that the writer has no congestion control.
     pub(super) sharing: Option<Sharing>,
     pub(super) bytes: u32,
     pub(super) depth: u64,
@@ -37,7 +37,7 @@ pub(super) struct Writer {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Score {
     pub(super) bytes: u64,
-    /// Of any request, without its wait for the window.
+    /// Highest latency of any request, excluding its wait for the window.
     pub(super) longest: u64,
 }
 
@@ -56,7 +56,7 @@ struct Request {
     io: usize,
     leader: usize,
     sent: Sent,
-    /// A bit for each host that has it.
+    /// One bit for each host that has stored the request.
     stored: u8,
 }
 
@@ -79,7 +79,8 @@ pub(super) struct Model {
     requests: Vec<Request>,
     link_free_at: [u64; 3],
     disk_free_at: [u64; 3],
-    /// What waits for the flush in progress, if there is one.
+    /// For each queue, the requests waiting behind the flush in progress; `None` if there is no
+    /// flush.
     queues: [Option<Vec<usize>>; 6],
 }
 

@@ -1,33 +1,37 @@
-//! One window and the IOs that wait for it. Pure; times are those of `control.rs`.
+//! One congestion window and the IOs that wait for it. It does no IO, and uses the time units of
+//! `control.rs`.
 //!
-//! IOs enter in the order of their arrival, a large one piece by piece. Invariants:
+//! IOs are admitted in order of arrival, and a large IO is admitted piece by piece. Invariants:
 //! - An empty window admits a request, however small the window is.
-//! - A stream without answers soon stops to count against the others, so it cannot stall them.
+//! - A stream that gets no replies soon stops counting against other streams, so it cannot stall
+//!   them.
 //! - An IO is cut only at multiples of [`PIECE_BYTES_MIN`], and into no smaller pieces.
 
 use super::control::{Sent, Sharing, WindowControl};
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// The smallest piece. By default, a smaller write would not bypass the log.
+/// The smallest piece into which an IO is cut. With default settings, a smaller write would not
+/// qualify for the WAL bypass.
 pub(crate) const PIECE_BYTES_MIN: u32 = 64 << 10;
 /// A window has room for this many pieces, so that links and disks work at the same time.
 const PIECES_PER_WINDOW: u64 = 3;
 /// Every request costs at least as much as a page.
 const REQUEST_BYTES_MIN: u32 = 4096;
-/// A stream is stalled after this many usual latencies without an answer, within these bounds.
+/// A stream is stalled after this many times the recent latency without a reply, within the bounds
+/// below (in microseconds).
 const STALL_LATENCIES: u64 = 4;
 const STALL_MIN: u64 = 100_000;
 const STALL_MAX: u64 = 1_000_000;
 
-/// Names the requests that stall together: those of one session to one copyset.
+/// Identifies a stream: the requests of one session to one copyset, which stall together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StreamId {
     pub(crate) session: u64,
     pub(crate) copyset: u32,
 }
 
-/// The permission to send a piece of an IO. It must go back to [`Window::finish`].
+/// Permission to send one piece of an IO. It must be returned through [`Window::finish`].
 #[derive(Debug)]
 pub(crate) struct Grant {
     pub(crate) piece: Range<u32>,
@@ -44,7 +48,7 @@ struct WaitingIo {
 struct Stream {
     id: StreamId,
     in_flight: u64,
-    /// Its last answer, or when it began to expect one.
+    /// Time of the stream's last reply, or of the request that ended its idle period.
     progress_at: u64,
     has_probe: bool,
     waiting: VecDeque<WaitingIo>,
@@ -53,9 +57,9 @@ struct Stream {
 #[derive(Debug)]
 pub(crate) struct Window {
     control: WindowControl,
-    /// Those with requests in flight or waiting.
+    /// The streams that have requests in flight or waiting.
     streams: Vec<Stream>,
-    /// Since when it waits to become empty for a probe.
+    /// When the window began to drain for a probe, if it is draining.
     draining_since: Option<u64>,
 }
 
@@ -69,7 +73,8 @@ impl Window {
         self.control.sharing = sharing;
     }
 
-    /// After this time without an answer, [`Self::next`] may have more to give.
+    /// Time without a reply after which a stream counts as stalled, so that [`Self::next`] may
+    /// grant more pieces.
     pub(crate) fn stall_after(&self) -> u64 {
         (STALL_LATENCIES * self.control.latency()).clamp(STALL_MIN, STALL_MAX)
     }
@@ -90,7 +95,8 @@ impl Window {
         }
     }
 
-    /// Admits a whole IO at once, or else queues it for [`Self::next`]. Numbers must ascend.
+    /// Admits a whole IO at once, or else queues it for [`Self::next`]. `number` must increase with
+    /// each call.
     pub(crate) fn enter(
         &mut self,
         id: StreamId,
@@ -111,7 +117,8 @@ impl Window {
 
     /// The next piece that may go, and the number of its IO.
     pub(crate) fn next(&mut self, now: u64) -> Option<(u64, Grant)> {
-        // The oldest IO of the streams that move goes first. A stalled stream blocks only itself.
+        // Prefer the oldest IO of the streams that make progress, so that a stalled stream blocks
+        // only itself.
         let oldest = |stalled: bool| {
             let streams = self.streams.iter().enumerate();
             let waiting = streams.filter_map(|(i, stream)| Some((stream.waiting.front()?, i)));
@@ -149,7 +156,8 @@ impl Window {
             self.draining_since = Some(now);
         }
         let is_probe = self.draining_since.is_some() && in_flight == 0;
-        // A request that hangs postpones the probe, not the other requests.
+        // Stop draining after a while, so that a hung request postpones the probe instead of
+        // blocking other requests.
         let must_drain = self.draining_since.is_some_and(|since| now < since + self.stall_after());
         let window = if must_drain || is_probe { 0 } else { window };
         let piece = first_piece(rest, window / PIECES_PER_WINDOW);
@@ -172,7 +180,7 @@ impl Window {
         grant
     }
 
-    /// Frees a request's room. Only one that has `succeeded` says something about the path.
+    /// Frees a request's room. Only a request that `succeeded` updates the latency estimates.
     pub(crate) fn finish(&mut self, id: StreamId, sent: &Sent, succeeded: bool, now: u64) {
         let position = self.position(id);
         let stream = &mut self.streams[position];
@@ -196,7 +204,7 @@ impl Window {
     }
 }
 
-/// The start of `rest`, of about `bytes`.
+/// The first piece of `rest`, about `bytes` long.
 fn first_piece(rest: &Range<u32>, bytes: u64) -> Range<u32> {
     let min = u64::from(PIECE_BYTES_MIN);
     let end = (u64::from(rest.start) + (1 << bytes.max(min).ilog2())).next_multiple_of(min);

@@ -1,9 +1,9 @@
-//! Runs the command that prints a wrapping key. It gets the name in `OGEE_KEY_NAME`, so no text
-//! from the cluster is ever part of a command line.
+//! Runs the user's command that prints a wrapping key. The key's name is passed in `OGEE_KEY_NAME`,
+//! so that no text from the cluster is ever part of a command line.
 //!
 //! A daemon attaches only a few disks at a time, so disks that wait for a dead key server would
-//! keep all others waiting. Invariants: the command runs once at a time for each name. After a slow
-//! failure, callers get that error at once, while the command runs again in the background.
+//! block all others. Invariants: at most one command runs at a time for each key name. After a slow
+//! failure, callers get that error immediately, while the command runs again in the background.
 
 use super::error::KeyError;
 use super::secret::{SecretText, TEXT_BYTES_MAX};
@@ -22,27 +22,29 @@ use tokio::sync::watch;
 use zeroize::Zeroizing;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Of the command's last message.
+/// Maximum number of characters quoted from the last line of the command's standard error.
 const SAID_CHARS_MAX: usize = 200;
-/// A failure that takes longer is slow. After one, callers wait only so long for other names.
+/// A failure that takes longer than this counts as slow. After a slow failure, callers wait at most
+/// this long for keys with other names.
 const TIME_LIMIT: Duration = Duration::from_secs(2);
-/// For how long an answer is used again. A new daemon checks its keys before an upgrade, and guests
-/// must not wait for the same command during it.
+/// How long a result is cached. A new daemon checks its keys before a live upgrade, and guests must
+/// not wait for the same command again during the upgrade.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(10);
 
 type Answer = Result<WrappingKey, Arc<KeyError>>;
 
-/// A shell command and its runs. It has no debug form, because it may hold a token.
+/// A shell command and its runs. It does not implement `Debug`, because the command may contain a
+/// secret token.
 pub(super) struct KeyCommand {
     line: String,
     runs: Mutex<Runs>,
 }
 
-/// By the name of the key.
+/// Running and recently finished commands, by key name.
 #[derive(Default)]
 struct Runs {
     running: BTreeMap<String, Run>,
-    /// Keys and slow failures, with their time.
+    /// Recent results that were a key or a slow failure, with the time at which they finished.
     recent: BTreeMap<String, (Instant, Answer)>,
 }
 
@@ -57,16 +59,16 @@ impl KeyCommand {
         Arc::new(Self { line, runs: Mutex::default() })
     }
 
-    /// The key that it has just printed. That may lack the newest version.
+    /// The cached key that the command printed recently, if any. It may lack the newest version.
     pub(super) fn recent(&self, name: &str) -> Option<WrappingKey> {
         self.runs.lock().recent.get(name).and_then(|(_, answer)| answer.clone().ok())
     }
 
-    /// Starts a run, or joins one. Cancellation-safe.
+    /// Runs the command for key `name`, or joins a run that is in progress. Cancellation-safe.
     pub(super) async fn ask(self: &Arc<Self>, name: &str) -> Result<WrappingKey, KeyError> {
         let (mut run, is_failing) = {
             let mut runs = self.runs.lock();
-            // A run also ends with the runtime of its first caller.
+            // Forget runs whose task was dropped together with the runtime of its first caller.
             runs.running.retain(|_, run| run.answer.has_changed().is_ok());
             let run =
                 runs.running.entry(name.to_owned()).or_insert_with(|| self.start(name)).clone();
@@ -78,7 +80,7 @@ impl KeyCommand {
         };
         let waited = run.began.elapsed();
         let limit = if is_failing { TIME_LIMIT.saturating_sub(waited) } else { Duration::MAX };
-        // Its only change is the answer.
+        // The channel changes only once, when the result arrives.
         if tokio::time::timeout(limit, run.answer.changed()).await.is_err() {
             return Err(KeyError::TimedOut { seconds: TIME_LIMIT.as_secs() });
         }
@@ -120,8 +122,9 @@ impl KeyCommand {
 
 async fn run(command: &str, name: &str) -> Result<SecretText, KeyError> {
     let mut shell = Command::new("/bin/sh");
-    // A daemon asks again and again, so a command that hangs must end with its children. But only
-    // the terminal's own group can ask a person for a password.
+    // A daemon retries repeatedly, so a hung command must be killed together with its children,
+    // which needs a separate process group. On a terminal, keep our group instead, because only the
+    // foreground group can prompt for a password.
     let has_own_group = !std::io::stderr().is_terminal();
     if has_own_group {
         shell.process_group(0);
@@ -137,7 +140,8 @@ async fn run(command: &str, name: &str) -> Result<SecretText, KeyError> {
         .map_err(KeyError::Run)?;
     let stdout = text_of(child.stdout.take().expect("it is piped"));
     let stderr = text_of(child.stderr.take().expect("it is piped"));
-    // An agent that the command has started may keep standard error open permanently.
+    // Read standard error in a separate task, because an agent that the command has started may
+    // keep it open permanently.
     let stderr = tokio::spawn(stderr);
     let finish = async {
         let text = stdout.await.map_err(KeyError::Run)?;
@@ -151,7 +155,7 @@ async fn run(command: &str, name: &str) -> Result<SecretText, KeyError> {
         Err(KeyError::Command { status, said })
     };
     let finished = tokio::time::timeout(TIMEOUT, finish).await;
-    // It has an id only until it is reaped, so no other process has that one.
+    // The child has an id only until it is reaped, so the id cannot belong to another process.
     let running = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
     if let Some(group) = running.filter(|_| has_own_group) {
         let _ = kill_process_group(group, Signal::KILL);
@@ -160,7 +164,7 @@ async fn run(command: &str, name: &str) -> Result<SecretText, KeyError> {
 }
 
 pub(super) async fn text_of(source: impl AsyncRead + Unpin) -> std::io::Result<SecretText> {
-    // A buffer that grows would leave copies behind.
+    // Preallocate, because growing the buffer would leave copies of the key in freed memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(4096));
     source.take(TEXT_BYTES_MAX).read_to_end(&mut bytes).await?;
     Ok(String::from_utf8_lossy(&bytes).into_owned().into())

@@ -1,4 +1,5 @@
-//! XTS-AES-256 (IEEE 1619) from OpenSSL, with the bytes of dm-crypt's `aes-xts-plain64`. No IO.
+//! Sector encryption with OpenSSL's XTS-AES-256 (IEEE 1619), compatible with dm-crypt's
+//! `aes-xts-plain64`.
 //!
 //! The unit is 512 bytes whatever the volume's sector size, and the tweak is the unit's number.
 //! Chunkservers return zeros for holes and discards, so a unit of zero ciphertext reads as zeros.
@@ -21,7 +22,8 @@ pub struct DataKey(Arc<Ciphers>);
 
 struct Ciphers {
     secret: Secret<64>,
-    /// Contexts that no thread uses now, by [`Direction`]. A new one must expand the key.
+    /// Unused cipher contexts, indexed by [`Direction`]. They are reused because a new context must
+    /// expand the key.
     idle: [Mutex<Vec<CipherCtx>>; 2],
 }
 
@@ -43,7 +45,8 @@ impl DataKey {
         Self(Arc::new(Ciphers { secret: Secret::random(), idle: Default::default() }))
     }
 
-    /// Fails if OpenSSL refuses the key, as it does one with equal halves. IO then cannot fail.
+    /// Fails if OpenSSL rejects the key, for example because its halves are equal. Testing the key
+    /// here ensures that encryption cannot fail during IO.
     pub(super) fn new(secret: Secret<64>) -> Result<Self, ErrorStack> {
         let key = Self(Arc::new(Ciphers { secret, idle: Default::default() }));
         for direction in [Direction::Encrypt, Direction::Decrypt] {
@@ -61,8 +64,9 @@ impl DataKey {
         self.0.secret.fingerprint("ogee aes-xts-plain64")
     }
 
-    /// Under this name, the folder of a [`super::Keyring`] may hold the key unwrapped. That opens
-    /// one family of volumes, also after a rekey. It belongs on a file system in memory.
+    /// The name of a file in a [`super::Keyring`]'s folder that may hold this key unwrapped. The
+    /// file unlocks one volume and its clones, even after a rekey, so keep it on an in-memory file
+    /// system.
     pub fn file_name(&self) -> String {
         file_name(self.fingerprint())
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::sync::Arc;
 
-/// A key is missing, unusable or wrong. The caller says which key it has asked for.
+/// A key is missing, unusable or wrong. The messages omit the key's name, which the caller adds.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the variants and their fields")]
 pub enum KeyError {
@@ -36,7 +36,7 @@ pub enum KeyError {
     Command { status: ExitStatus, said: String },
     #[error("the key command did not end within {seconds} s")]
     TimedOut { seconds: u64 },
-    /// From a run of the key command, which may have several callers.
+    /// An error from a run of the key command, shared by all callers that waited for the run.
     #[error(transparent)]
     Shared(Arc<Self>),
 }

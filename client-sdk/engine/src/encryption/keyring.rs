@@ -1,7 +1,7 @@
 //! Finds wrapping keys by name: among those given in memory, in a folder, or by a command.
 //!
-//! Invariants: a name may come from the cluster or a backup, so it is checked before use. Files are
-//! read at each use, so a daemon needs no restart for a new key, and loses one that is removed.
+//! Invariants: a key name may come from the cluster or a backup, so it is validated before use. Key
+//! files are read at each use, so a daemon notices added and removed keys without a restart.
 
 use super::command::{KeyCommand, text_of};
 use super::data_key::{DataKey, file_name};
@@ -28,7 +28,7 @@ pub struct Keyring {
 
 impl fmt::Debug for Keyring {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The command may hold a token.
+        // Omit the command, because it may contain a secret token.
         f.debug_struct("Keyring").field("dir", &self.dir).finish_non_exhaustive()
     }
 }
@@ -47,7 +47,7 @@ impl Keyring {
         self
     }
 
-    /// Its folder.
+    /// The folder that holds the key files, if there is one.
     pub fn dir(&self) -> Option<&Path> {
         self.dir.as_deref()
     }
@@ -66,14 +66,15 @@ impl Keyring {
             }
             let path = self.file(name)?;
             match (read(&path).await, &self.command) {
-                // The host's folder may be closed to a user who has a command of their own.
+                // Fall back to the command on any error if the file is not visible, because a user
+                // with their own command may have no access to the host's key folder.
                 (Err(_), Some(command)) if !path.exists() => command.ask(name).await,
                 (text, _) => WrappingKey::parse(name, &text?, &path.to_string_lossy()),
             }
         })
     }
 
-    /// Unwraps a data key. It never returns another one than `key` names.
+    /// Unwraps a data key. The result always has the fingerprint that `key` names.
     pub fn unlock<'a>(&'a self, key: &'a WrappedKey) -> BoxFuture<'a, Result<DataKey>> {
         Box::pin(async move {
             let recent =

@@ -1,4 +1,4 @@
-//! Secret bytes: making, naming, reading and writing them. They are wiped when dropped.
+//! Generates, parses, formats and fingerprints secret bytes, which are wiped when dropped.
 
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 /// Keys in hexadecimal, one on each line.
 pub type SecretText = Zeroizing<String>;
 
-/// The most that is read of a key's file or command.
+/// Maximum number of bytes read from a key file or a key command's output.
 pub(super) const TEXT_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Clone)]

@@ -30,7 +30,7 @@ pub(super) fn check_name(name: &str) -> Result<(), KeyError> {
 }
 
 impl WrappingKey {
-    /// The line for a new version, from the kernel's random numbers.
+    /// Generates a new key version from the kernel's random numbers, as a line for a key file.
     pub fn random_line() -> SecretText {
         Secret::<32>::random().text()
     }
@@ -54,7 +54,7 @@ impl WrappingKey {
         &self.name
     }
 
-    /// Those of its versions, the newest first.
+    /// The fingerprints of the key's versions, newest first.
     pub fn fingerprints(&self) -> Vec<u64> {
         self.versions.iter().map(fingerprint).collect()
     }

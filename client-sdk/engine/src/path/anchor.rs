@@ -1,12 +1,13 @@
-//! For a volume whose user may meet an old and a new writer at once, as a host with two NVMe paths
-//! does. The lazy fence is not enough then. `docs/internals/nvme-gateway.md` has the argument.
+//! Eager fencing, for a volume whose user can reach an old and a new writer at the same time, as a
+//! host with two NVMe paths can. The lazy fence is not enough in that case;
+//! `docs/internals/nvme-gateway.md` has the argument.
 //!
 //! Invariants of an *anchored* attach:
 //! - Before its first IO, it has raised the fence in all copysets of the volume.
-//! - It knows only placements that were made before its successor attached. So that one fences it
-//!   in every copyset that it knows. The first of them is its *anchor*.
+//! - It knows only placements that were made before its successor attached, so the successor fences
+//!   it in every copyset that it knows. The first of these copysets is its *anchor*.
 //! - It returns zeros for an unplaced segment only if the anchor or the MDS accepts its epoch
-//!   during that read. No successor had then changed anything when the read began.
+//!   during that read. This proves that no successor had changed anything when the read began.
 
 use crate::failure::Result;
 use crate::path::attempt::DataPath;
@@ -18,7 +19,7 @@ use ogee_common::sim::{self, InjectedBug};
 use std::pin::pin;
 use std::time::Duration;
 
-/// If the anchor has not answered by then, the MDS is asked too.
+/// If the anchor has not answered within this time, the MDS is asked too.
 const ANCHOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<'a> DataPath<'a> {
@@ -28,7 +29,8 @@ impl<'a> DataPath<'a> {
             return self.confirm_epoch().await;
         }
         self.fence_everywhere().await?;
-        // The first placements were fetched without the epoch.
+        // Placements cached before anchoring were fetched without an epoch check, so confirm now
+        // that we are still the writer.
         self.confirm_layout(SegmentIndex(0), 1).await.map(drop)
     }
 
@@ -48,7 +50,8 @@ impl<'a> DataPath<'a> {
         })
     }
 
-    /// False also if there is no anchor, or if its first sector is damaged or lost.
+    /// Whether a read from the anchor succeeds. Also false if there is no anchor, or if its first
+    /// sector is damaged or lost.
     async fn anchor_accepts(self) -> bool {
         let Some((chunk, anchor)) = self.at.layout.first_placed() else { return false };
         let len = self.at.info.sector_bytes;

@@ -5,8 +5,8 @@
 //! checksum mismatches have a retry limit, because endless retries cannot fix them.
 //!
 //! An attempt has no timeout, because sending it again to the same leader cannot help (ADR 0032).
-//! It ends without a reply only if the route changes or the connection closes, as a silent one
-//! does.
+//! It ends without a reply only if the route changes or the connection closes. A connection that
+//! stays silent is closed.
 //!
 //! Invariants:
 //! - No request precedes the fence, which shuts out earlier writers (`attachment/fence.rs`).
@@ -47,7 +47,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedMutexGuard;
 
-/// A large payload that is refused again and again rests this many times as long as it travelled.
+/// When a large payload is refused repeatedly, the client waits this many times its transit time
+/// before sending it again.
 const RESEND_REST: u32 = 8;
 const RESEND_REST_MAX: Duration = Duration::from_secs(10);
 /// Retries after a checksum mismatch before a request fails.
@@ -63,7 +64,8 @@ pub(crate) struct DataPath<'a> {
     pub(crate) session: &'a Arc<ClientSession>,
     /// The oldest layout query that can tell this IO that a segment is unplaced.
     pub(crate) oldest_query: LayoutQuery,
-    /// A lazy restore continues. Others copy up pages, and we do not know the indexes of those.
+    /// Whether a lazy restore is in progress. Reads must then go to the leader, because other
+    /// clients copy up pages and we do not know the log indexes of those entries.
     pub(crate) is_backed: bool,
 }
 
@@ -109,7 +111,8 @@ impl<'a> DataPath<'a> {
             if self.at.admission.floor() > floor {
                 continue;
             }
-            // `account` notes that this write may land, which a snapshot must know.
+            // Record that this write may be applied, so that no quiesce is acknowledged if it is
+            // abandoned.
             let before = account.as_mut().map(|a| a.sending(seq));
             let sent_at = clock::now();
             let answer = self.send(request, &target, seq, &connection).await;
@@ -137,7 +140,8 @@ impl<'a> DataPath<'a> {
         }
     }
 
-    /// Queues the request in its first poll. Yields `None` if the outcome is unknown.
+    /// Sends one attempt and waits for the reply. The request is queued in the first poll. Returns
+    /// `None` if the outcome is unknown.
     async fn send(
         &self,
         request: &Request,
@@ -167,7 +171,8 @@ impl<'a> DataPath<'a> {
         None
     }
 
-    /// Records where the time of a successful request went. `retries` ends with its last attempt.
+    /// Records the latency breakdown of a successful request. `retries` is the time from the start
+    /// of the request until its last attempt was sent.
     pub(super) fn count(
         &self,
         request: &Request,
@@ -218,7 +223,8 @@ impl<'a> DataPath<'a> {
         }
     }
 
-    /// Fails if the copyset is lost. No abandoned write can land there any more.
+    /// Fails if the copyset is lost, and then forgets its abandoned writes, which can no longer be
+    /// applied.
     fn refuse_lost(&self, copyset: CopysetId) -> Result<()> {
         if !self.at.cluster.routes.is_lost(copyset) {
             return Ok(());
@@ -301,7 +307,8 @@ impl<'a> DataPath<'a> {
         self.session.link(&target).map(|connection| (target, connection))
     }
 
-    /// Waits for a new connection to the leader. Unless that succeeds, the next IO asks who leads.
+    /// Waits for a new connection to the leader. If that fails or is cancelled, the leader is
+    /// forgotten, so that the next IO looks it up again.
     async fn greet<T>(
         &self,
         copyset: CopysetId,
@@ -330,7 +337,8 @@ impl<'a> DataPath<'a> {
         let at = self.at;
         let copyset = request.copyset;
         let routes = &at.cluster.routes;
-        // Large payloads that a busy copyset refuses take turns, or they would fill the link.
+        // Resend large payloads that a busy copyset refuses one at a time and with pauses.
+        // Otherwise the retries would saturate the link.
         let is_busy = matches!(next, AttemptVerdict::Again | AttemptVerdict::Lost);
         let refusal = sent.answer.as_ref().filter(|_| is_busy && request.has_large_payload());
         if let (Some(_turn), Some(refusal)) = (pauses.resend_turn.take(), refusal) {
@@ -393,7 +401,8 @@ impl<'a> DataPath<'a> {
                 if pauses.mismatches > CORRUPT_RETRIES_MAX {
                     return Err(failure(request, sent, IoErrorKind::Corrupt));
                 }
-                // The owner of the buffer may have changed it meanwhile.
+                // Recompute the checksums, because the buffer's owner may have changed the data
+                // meanwhile.
                 if let CopysetAction::Write { data, crcs } = &mut request.action {
                     *crcs = fragment_crcs(request.span.offset, data).collect();
                 }
@@ -419,8 +428,8 @@ struct ReplyError {
 #[error("all replicas of {0} are lost")]
 struct CopysetLost(CopysetId);
 
-/// Forgets a leader even if the IO is cancelled. Otherwise callers with a short timeout would try a
-/// dead one for ever.
+/// Forgets a leader on drop, so that this also happens if the IO is cancelled. Otherwise callers
+/// with a short timeout would try a dead leader forever.
 struct ForgetOnDrop<'a> {
     routes: &'a RouteTable,
     copyset: CopysetId,
@@ -467,7 +476,7 @@ impl RetryBackoff {
 struct SentAttempt {
     target: LeaderTarget,
     seq: VolumeSeq,
-    /// Round of the fence it relied on.
+    /// Number of the OpenLayer that the attempt relied on.
     round: u64,
     sent_at: Instant,
     answer: Option<Frame>,
@@ -498,7 +507,7 @@ fn failure(request: &Request, sent: &SentAttempt, kind: IoErrorKind) -> IoFailur
     IoFailure::caused(kind, ReplyError { copyset: request.copyset, status, note })
 }
 
-/// Whether an IO met damage that no chunkserver reports to the MDS.
+/// Whether an IO failed because of corruption that no chunkserver will report to the MDS.
 pub(crate) fn is_unknown_damage(failure: &IoFailure) -> bool {
     let reply = failure.source.as_ref().and_then(|source| source.downcast_ref::<ReplyError>());
     failure.kind == IoErrorKind::Corrupt && reply.is_none_or(|r| r.status != Status::Corrupt)

@@ -1,5 +1,5 @@
-//! Finds the chunks that have changed since a position, with one request for each copyset. So the
-//! cost follows the changes and not the size.
+//! Finds the chunks that have changed since a position. It queries each copyset rather than each
+//! chunk, so the cost depends on the amount of change and not on the volume's size.
 //!
 //! Invariant: no changed chunk is left out. `ogee_chunkserver::copyset::serving` has the argument.
 
@@ -22,7 +22,8 @@ use std::ops::Range;
 const COPYSETS_PARALLEL: usize = 64;
 
 impl DataPath<'_> {
-    /// Those of `chunks` that have a version newer than `since`, or without it any version.
+    /// Returns the members of `chunks` that have a version newer than `since`, or any version if
+    /// `since` is `None`.
     pub(crate) async fn changed_chunks(
         self,
         chunks: Range<u32>,
@@ -36,7 +37,7 @@ impl DataPath<'_> {
         Ok(changed)
     }
 
-    /// At least the copysets that hold these chunks.
+    /// Returns the copysets that hold these chunks, and possibly other copysets of the layer.
     async fn copysets_of(self, chunks: Range<u32>) -> Result<Vec<CopysetId>> {
         if chunks.len() < CHUNKS_PER_SEGMENT as usize {
             let mut copysets = vec![];
@@ -77,7 +78,9 @@ impl DataPath<'_> {
             let listed = match self.run(&mut request, None).await {
                 Ok(RequestOutcome::ChunkList(ChunkListReply(listed))) => listed,
                 Err(failure) if failure.kind != IoErrorKind::Lost => return Err(failure),
-                // It may hold only chunks beyond the volume's end. Any other fails when it is read.
+                // The copyset is lost, so report all its chunks in the range. Failing here would be
+                // wrong, because it may hold only chunks beyond the volume's end. Any other chunk
+                // fails when it is read.
                 _ => return self.chunks_in(copyset, chunks).await,
             };
             let last = listed.get(ChunkListReply::CHUNKS_MAX - 1);

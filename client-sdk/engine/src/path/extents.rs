@@ -101,7 +101,8 @@ pub(crate) async fn extents(
         chunks += maps.len();
         ahead = EXTENT_CHUNKS_PARALLEL.min(ahead * 2);
     }
-    // Ask last: the MDS records a salvage before the copyset answers from its older state.
+    // Check for a salvage after reading the page maps. The MDS records a salvage before the copyset
+    // answers from its older state, so this order cannot miss one.
     if let Some(since) = since
         && chunks > 0
         && runs.0.iter().any(|run| !run.changed)
@@ -114,7 +115,8 @@ pub(crate) async fn extents(
 }
 
 /// Whether it is certain that no salvage has changed the snapshot at `since` during this attach.
-/// A salvage ends the attaches of writers, but the MDS does not know the readers.
+/// Only readers need to ask: a salvage ends the attaches of writers, but the MDS does not track
+/// readers.
 async fn is_still_intact(at: &Attachment, since: SnapshotPosition) -> bool {
     if !at.is_read_only() {
         return true;

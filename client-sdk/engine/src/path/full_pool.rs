@@ -4,8 +4,9 @@
 //! - A waiting request does not count against the handle's limits, so other IO passes it. It keeps
 //!   its write permit and its place in the write order, like any request that is retried.
 //! - Only a request that was refused waits. The client cannot know which writes need space.
-//! - The requests that wait for one copyset take turns, one per `SPACE_PROBE_INTERVAL`. So the load
-//!   on a full pool does not grow with their number. When one gets another answer, all try again.
+//! - The requests that wait for one copyset are retried one at a time, one per
+//!   `SPACE_PROBE_INTERVAL`, so the load on a full pool does not grow with their number. When one
+//!   gets a result other than `NoSpace`, all are retried.
 
 use crate::attachment::admission::UnsettledAttempts;
 use crate::attachment::space_queues::{SpaceNeed, SpaceQueue};
@@ -18,8 +19,9 @@ use crate::path::attempt::DataPath;
 use crate::path::request::Request;
 use std::sync::Arc;
 
-/// A write has stopped waiting for space, and must start again after the hold. Otherwise no volume
-/// could move out of a full pool under its guest.
+/// A write stopped waiting for space because a pool move's write hold began, and must be restarted
+/// after the hold. Otherwise the hold could never drain, and a volume in use could not move out of
+/// a full pool.
 #[derive(Debug, thiserror::Error)]
 #[error("the write has given way to a pool move")]
 pub(crate) struct GaveWay;
@@ -28,7 +30,7 @@ pub(crate) struct GaveWay;
 pub(crate) struct SpaceWait<'a> {
     path: DataPath<'a>,
     need: SpaceNeed,
-    /// Set while the request probes for the others in this queue.
+    /// Set while this request is retried on behalf of the others in the queue.
     probes_for: Option<Arc<SpaceQueue>>,
 }
 
@@ -37,7 +39,8 @@ impl<'a> SpaceWait<'a> {
         Self { path, need, probes_for: None }
     }
 
-    /// Whether `result` stands. If not, call [`Self::wait`] and try again.
+    /// Whether `result` should be returned to the caller. If not, call [`Self::wait`] and try
+    /// again.
     pub(crate) fn is_final<T>(&mut self, result: &Result<T>) -> bool {
         let must_wait = self.path.session.workload == Workload::Guest
             && result.as_ref().is_err_and(|failure| failure.kind == IoErrorKind::NoSpace);
@@ -49,7 +52,7 @@ impl<'a> SpaceWait<'a> {
         !must_wait
     }
 
-    /// Waits until the request should be sent again. Fails with [`GaveWay`].
+    /// Waits until the request should be sent again. Fails with [`GaveWay`] if a write hold begins.
     pub(crate) async fn wait(&mut self) -> Result<()> {
         let at = self.path.at;
         if at.space_queues.is_warning_due() {
@@ -59,7 +62,7 @@ impl<'a> SpaceWait<'a> {
         let queue = at.space_queues.of(self.need);
         let turn = async {
             let _turn = queue.turn.lock().await;
-            // A probe carries its payload, which must not fill a slow link.
+            // Wait longer on a slow link, because each retry carries its whole payload.
             let leader = match self.need {
                 SpaceNeed::Copyset(copyset) => at.cluster.routes.target(copyset),
                 _ => None,
@@ -80,8 +83,8 @@ impl<'a> SpaceWait<'a> {
 }
 
 impl DataPath<'_> {
-    /// Runs a request that changes a copyset. Its payload has `bytes`. It gives up its `room`
-    /// before it waits for space.
+    /// Runs a request that changes a copyset, and has a payload of `bytes`. Its `room` in the
+    /// congestion window is released before it waits for space.
     pub(crate) async fn change(
         &self,
         request: &mut Request,

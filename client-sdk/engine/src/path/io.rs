@@ -103,7 +103,8 @@ impl ChunkDevice for DataPath<'_> {
             let span = piece_of(span, &room);
             let _in_flight = self.session.admit(span.len).await;
             let mut request = Request { copyset, span, action: CopysetAction::Read };
-            // The follower may have fallen silent meanwhile.
+            // Choose again after queueing, because the follower may have stopped responding
+            // meanwhile.
             let source = if room.was_queued { self.read_source(copyset, span.len) } else { source };
             let piece = self.read_from(source, &mut request).await?;
             room.succeeded();
@@ -228,8 +229,8 @@ pub(crate) async fn read(device: &impl ChunkDevice, offset: u64, len: u32) -> Re
     Ok(ReadData { pieces })
 }
 
-/// Zeroes a validated part of a write. Unlike [`zero`], it places the segments as any write does.
-/// Otherwise each write of zeros would have to ask the MDS.
+/// Zeroes a validated part of a write. Unlike [`zero`], this places the segments as any write does.
+/// Otherwise every write of zeros to an unplaced segment would have to ask the MDS.
 pub(crate) async fn write_as_holes(
     device: &impl ChunkDevice,
     permit: &WritePermit<'_>,

@@ -1,4 +1,4 @@
-//! The plain device: the way of an IO from [`crate::Volume`] to the leader of a copyset.
+//! The plain device: the path of an IO from [`crate::Volume`] to the leader of a copyset.
 //!
 //! ```text
 //!  admission ──> write_order ──> io ──────────> attempt ────────────> session
@@ -9,9 +9,9 @@
 //! ```
 //! A read may try a follower first (`nearby`). A gateway proves that it is not fenced (`anchor`).
 //!
-//! The steps here keep no state between IOs. [`crate::attachment`] has that of the volume
-//! (admission, write order, layout, fences, abandoned writes), and [`crate::cluster`] the routes.
-//! Nothing here reads a backup; [`crate::backed`] lies on top.
+//! These steps keep no state between IOs. [`crate::attachment`] holds the volume's state
+//! (admission, write order, layout, fences, abandoned writes), and [`crate::cluster`] holds the
+//! routes. Nothing here reads a backup; [`crate::backed`] is layered on top.
 
 mod anchor;
 pub(crate) mod attempt;

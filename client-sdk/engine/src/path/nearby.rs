@@ -3,7 +3,8 @@
 //! Invariants:
 //! - The data is no older than what a leader may have shown before the read began.
 //! - It is no newer than what a leader shows after the read has ended. A follower can be ahead.
-//! - A follower gets one attempt, and its errors never reach the caller. The leader then decides.
+//! - A follower gets one attempt, and its errors never reach the caller. The read then goes to the
+//!   leader.
 
 use crate::attachment::read_indexes::ReadIndex;
 use crate::block_device::ReadPiece;
@@ -25,12 +26,14 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A read waits this long for a connection. A slower one is then made in the background.
+/// How long a read waits for a connection to a follower. A slower connection is then made in the
+/// background.
 const CONNECT_WAIT: Duration = Duration::from_millis(500);
-/// A follower that has a read for this long and serves none is silent. Time on the way is left out.
+/// A follower counts as unresponsive if it holds a read for this long without serving any read.
+/// Time in transit is not counted.
 const FOLLOWER_SILENCE: Duration = Duration::from_secs(1);
-/// A read that is stuck behind a bad sector gives up after so many of those, although others
-/// succeed.
+/// A read gives up after this many `FOLLOWER_SILENCE` periods even if the follower serves other
+/// reads, because it may be stuck on a bad sector.
 const FOLLOWER_WAITS_MAX: u32 = 5;
 
 /// What a follower has answered.
@@ -43,7 +46,8 @@ struct FollowerData {
 impl DataPath<'_> {
     /// Where a read of `len` bytes should go.
     pub(crate) fn read_source(&self, copyset: CopysetId, len: u32) -> ReadSource {
-        // A live reader must ask the leader anyway, so a small read would gain nothing.
+        // A reader of a live volume must ask the leader for an index anyway, so a small read would
+        // gain nothing from a follower.
         if self.is_backed || (self.at.is_live_reader() && read_timeout(len).is_zero()) {
             return ReadSource::default();
         }
@@ -83,7 +87,7 @@ impl DataPath<'_> {
         Ok(piece)
     }
 
-    /// `None` if the leader must serve the read.
+    /// Tries to read from a follower. Returns `None` if the leader must serve the read.
     async fn try_follower(
         &self,
         follower: ReplicaAddr,
@@ -101,7 +105,8 @@ impl DataPath<'_> {
                 return Ok(None);
             }
         };
-        // `ogee volume why` must not blame the follower's disk or link for a wait for the leader.
+        // Exclude the time that the follower waited for the leader, so that `ogee volume why` does
+        // not blame the follower's disk or link for it.
         let own_time =
             sent.elapsed().saturating_sub(Duration::from_micros(data.reply.waited_micros));
         if !self.leader_has_applied(request, needed, data.reply.visible).await? {
@@ -111,12 +116,14 @@ impl DataPath<'_> {
         Ok(Some(data.piece))
     }
 
-    /// What a follower must have applied. `None` if a write in flight leaves that open.
+    /// The log index that a follower must have applied to serve this read. Returns `None` if an
+    /// overlapping write is still in flight, because its index is not known yet.
     async fn needed_index(&self, request: &Request, term: Term) -> Result<Option<ReadIndex>> {
         if !self.overlapping_writes_end(request).await {
             return Ok(None);
         }
-        // Each of those writes has recorded its index, has ended the attach, or is settled here.
+        // Each overlapping write has now recorded its index, has ended the attach, or was abandoned
+        // and is settled here.
         self.at.admission.check()?;
         self.fence_round(request, self.at.admission.floor()).await?;
         let indexes = &self.at.read_indexes;
@@ -157,7 +164,7 @@ impl DataPath<'_> {
         self.at.order.ends_within(&range, read_timeout(span.len)).await
     }
 
-    /// Asks the leader where it stands. Boxed because it is rare.
+    /// Asks the leader for its read index. Boxed because it is rare.
     fn read_index(&self, read: &Request) -> BoxFuture<'_, Result<ReadIndexReply>> {
         let action = CopysetAction::ReadIndex;
         let mut request = Request { copyset: read.copyset, span: read.span, action };
@@ -216,7 +223,8 @@ impl DataPath<'_> {
                 }
                 bump(&self.at.stats.checksum_mismatches);
             }
-            // A leader that was elected again serves reads without telling of its new term.
+            // Learn the term from the follower's hint, because a re-elected leader serves reads
+            // without reporting its new term.
             AttemptVerdict::Moved(Some(hint)) => {
                 let leader = ChunkserverId(hint.leader);
                 self.at.cluster.routes.learn(request.copyset, leader, hint.term, HintSource::Other);

@@ -2,8 +2,9 @@
 //! or its ancestors has as data or zeros, down to the lazy layer. A plain read returns zeros for
 //! them, or the pages of that layer's parent.
 //!
-//! A device on top uses these to show other data there, and to store it. Invariant: a copy-up fills
-//! only missing pages and changes nothing else, so it needs no fence, no seq and no write permit.
+//! The lazy restore device uses these requests to return the backup's data for missing pages, and
+//! to store it. Invariant: a copy-up fills only missing pages and changes nothing else, so it needs
+//! no fence, no seq and no write permit.
 
 use crate::attachment::admission::WritePermit;
 use crate::attachment::layout::chunk_at;
@@ -55,7 +56,8 @@ impl CopyUp {
     }
 }
 
-/// The pages whose data is the bytes `piece` of the payload. The first piece also has the zeros.
+/// Selects the pages whose data is in the byte range `piece` of the payload. The first piece also
+/// carries all zero pages.
 fn pages_of_piece(all: &CopyUpPages, piece: Range<u32>) -> CopyUpPages {
     let ranks = (piece.start / PAGE_BYTES) as usize..(piece.end / PAGE_BYTES) as usize;
     let mut pages = CopyUpPages {
@@ -92,12 +94,12 @@ impl DataPath<'_> {
             })
         };
         let answers = self.in_pieces(Traffic::Read, copyset, None, range_of(span), read).await?;
-        // No two pieces share a page.
+        // Pieces never share a page, so their flags can simply be concatenated.
         let (pieces, missing): (Pieces<_>, Vec<_>) = answers.into_iter().unzip();
         Ok((joined(pieces, span.len), missing.concat()))
     }
 
-    /// Zeroes a span. Unless it `masks`, missing pages may stay missing.
+    /// Zeroes a span. If `masks` is false, missing pages may stay missing.
     pub(crate) async fn send_zero(
         &self,
         permit: &WritePermit<'_>,
@@ -109,7 +111,8 @@ impl DataPath<'_> {
             let mut request = Request { copyset, span, action: CopysetAction::Zero { masks } };
             self.change(&mut request, 0, room, Some(&mut permit.part(self.session, copyset))).await
         };
-        // A whole chunk counts as the smallest piece, so this is never cut.
+        // Scale the cost so that a whole chunk counts as the smallest piece. The request is then
+        // never split.
         let cost = span.len / (CHUNK_BYTES / PIECE_BYTES_MIN);
         self.in_pieces(Traffic::Zero, copyset, None, 0..cost, zero).await.map(drop)
     }

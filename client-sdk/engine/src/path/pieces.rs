@@ -1,6 +1,6 @@
-//! Takes a span through its congestion window: whole if there is room, or else piece by piece.
+//! Sends a span through its congestion window: whole if there is room, or else piece by piece.
 //!
-//! Invariant: all pieces that were begun finish, even if one fails. No further one begins then.
+//! Invariant: if a piece fails, no further piece starts, but all pieces already started finish.
 
 use crate::block_device::ReadPiece;
 use crate::cluster::config::Workload;
@@ -23,8 +23,8 @@ use std::ops::Range;
 pub(crate) type Pieces<T> = SmallVec<[T; 1]>;
 
 impl DataPath<'_> {
-    /// Calls `send` for each piece of the bytes `range`, as soon as the window has room for it.
-    /// Without a `follower`, that is the leader's window.
+    /// Calls `send` for each piece of the bytes `range` as soon as the congestion window has room
+    /// for it. Uses the window of `follower`, or the leader's if that is `None`.
     pub(crate) async fn in_pieces<T, F: Future<Output = Result<T>>>(
         &self,
         traffic: Traffic,
@@ -101,7 +101,7 @@ pub(crate) const fn range_of(span: ChunkSpan) -> Range<u32> {
     span.offset..span.offset + span.len
 }
 
-/// The part of `span` that there is `room` for.
+/// The part of `span` that the permit `room` covers.
 pub(crate) fn piece_of(span: ChunkSpan, room: &WindowPermit) -> ChunkSpan {
     let Range { start, end } = room.piece;
     assert!(span.offset <= start && end <= span.offset + span.len, "a piece lies within its span");

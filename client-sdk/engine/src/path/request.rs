@@ -78,13 +78,14 @@ impl RequestOutcome {
     }
 }
 
-/// The ancestry that a read names. The copyset knows a writer's.
+/// The ancestry to send with a read. It is empty for a writer, whose ancestry the copyset knows
+/// from OpenLayer.
 fn chain(attach: &Attachment) -> Vec<Ancestor> {
     if attach.is_read_only() { attach.chain.clone() } else { Vec::new() }
 }
 
 impl Request {
-    /// Whether sending it in vain would cost much more than a round trip.
+    /// Whether the payload is so large that a refused attempt costs much more than a round trip.
     pub(super) fn has_large_payload(&self) -> bool {
         const LARGE_BYTES: usize = 32 << 10;
         match &self.action {
@@ -110,7 +111,8 @@ impl Request {
 
     /// Records the log index in a leader's successful reply to a change.
     pub(super) fn record_index(&self, attach: &Attachment, term: Term, reply: &Frame) {
-        // Without an index, no follower is ever far enough.
+        // If the reply has no index, use the maximum, so that no follower qualifies to serve the
+        // range.
         let index = reply.op_header().try_into().map_or(u64::MAX, u64::from_le_bytes);
         let at = ReadIndex { term, index };
         match self.action {

@@ -5,8 +5,8 @@
 //! many IOs wait. Once a majority has replied, a hung replica does not stall the round. An
 //! unresponsive MDS does not delay a round if the replicas are already known.
 //!
-//! A question may wait behind data for long. So it outlives its round, a late answer still counts,
-//! and no replica is asked again before it has answered.
+//! A status query may be queued behind data for a long time. It therefore outlives its round, a
+//! late answer is still used, and a replica is not asked again before it has answered.
 
 use crate::attachment::Attachment;
 use crate::cluster::replicas::refresh;
@@ -33,14 +33,16 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 const STRAGGLER_GRACE: Duration = Duration::from_millis(50);
 /// The MDS is asked again for the replicas of a copyset without leader after this time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// After this time a request is late. An older one may then have found a new leader already.
+/// A request is late after this time, and starts to check whether an older request has found a new
+/// leader.
 const LATE_AFTER: Duration = Duration::from_millis(500);
-/// A late request looks at the route this often. Its session asks the replicas and the MDS less
-/// often.
+/// A late request checks the route table this often. Its session queries the replicas and the MDS
+/// at the longer intervals below.
 const LATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LATE_ROUND_INTERVAL: Duration = Duration::from_millis(300);
 const LATE_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
-/// By now a hung leader is usually replaced. Until then, the replicas are asked at every look.
+/// A hung leader is usually replaced within this time. Until then, the replicas are queried at the
+/// shorter `LATE_POLL_INTERVAL`.
 const ELECTED_AFTER: Duration = Duration::from_secs(2);
 
 /// The leader of `copyset`, or `None` if no replica currently names one.
@@ -78,8 +80,8 @@ pub(crate) async fn resolve(
     routes.target(copyset)
 }
 
-/// Waits for `work`, which depends on `target`. Gives up with `None` if its term is over, its
-/// replica is gone, or the attach has ended. Slowness is no reason.
+/// Waits for `work`, which depends on the leader `target`. Returns `None` if the leader's term is
+/// over, its replica is gone, or the attach has ended. There is no timeout.
 ///
 /// `work` is borrowed to keep an IO's future small.
 pub(crate) async fn while_leader<T>(
@@ -112,7 +114,8 @@ pub(crate) async fn while_leader<T>(
     }
 }
 
-/// The replicas may have moved. Refreshes them in the background; the task has its own timeout.
+/// Refreshes the copyset's replicas from the MDS in case they have moved, at most once per
+/// `interval`. This runs in a background task that has its own timeout.
 fn refresh_after(
     interval: Duration,
     cluster: &Arc<ClusterState>,
@@ -126,7 +129,8 @@ fn refresh_after(
     }
 }
 
-/// Asks each replica that has no open question. The answers go to the route table.
+/// Asks each replica who leads, unless an earlier query to it is still pending. The answers go to
+/// the route table.
 fn ask_replicas(
     cluster: &Arc<ClusterState>,
     session: &Arc<ClientSession>,
@@ -143,7 +147,8 @@ fn ask_replicas(
     }
 }
 
-/// Asks one replica who leads. `None` if it does not say.
+/// Asks one replica who leads, and updates the route table. Returns `None` if it gives no valid
+/// answer.
 pub(super) async fn ask(
     cluster: Weak<ClusterState>,
     session: Arc<ClientSession>,
@@ -164,7 +169,7 @@ pub(super) async fn ask(
     let leader = ChunkserverId(hint.leader);
     let witness = if leader == chunkserver { HintSource::Leader } else { HintSource::Other };
     let routes = &cluster.upgrade()?.routes;
-    // Meanwhile it may have been declared lost, and its terms then mean nothing.
+    // Ignore a replica that was declared lost meanwhile, because its terms are no longer valid.
     if routes.replicas(copyset).contains(&replica) {
         routes.learn(copyset, leader, hint.term, witness);
     }

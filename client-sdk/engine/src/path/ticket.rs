@@ -1,6 +1,7 @@
-//! Shows an attach's ticket to a chunkserver that asks for it, and replaces a withdrawn one.
+//! Presents an attach's ticket to a chunkserver that asks for it, and replaces a ticket that was
+//! withdrawn.
 //!
-//! Invariant: the MDS is asked only after a withdrawal, so new connections need no MDS.
+//! Invariant: the MDS is asked only after a withdrawal, so new connections work without the MDS.
 
 use crate::attachment::Attachment;
 use crate::failure::Result;
@@ -8,7 +9,8 @@ use crate::session::Connection;
 use ogee_proto::data::{Opcode, Status};
 use ogee_proto::mds::GetTicketRequest;
 
-/// Queues the ticket unasked, so that the payloads behind it need not be sent twice.
+/// Sends the ticket before the chunkserver asks for it, so that large payloads queued after it are
+/// not refused and sent twice.
 pub(super) fn show_ahead(at: &Attachment, connection: &Connection) {
     let ticket = at.ticket.get();
     if !ticket.is_empty() {
@@ -17,7 +19,8 @@ pub(super) fn show_ahead(at: &Attachment, connection: &Connection) {
     }
 }
 
-/// Fails only if the right is gone. Otherwise the caller's next attempt shows whether this helped.
+/// Presents the ticket, or gets a new one from the MDS if the chunkserver rejects it. Fails only if
+/// the MDS refuses permanently. Otherwise the caller's next attempt shows whether this helped.
 pub(super) async fn show(at: &Attachment, connection: &Connection) -> Result<()> {
     let old = at.ticket.get();
     if !old.is_empty() {

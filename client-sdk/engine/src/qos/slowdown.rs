@@ -1,7 +1,8 @@
 //! Slows a volume's writes so that a pool move can catch up.
 //!
-//! Nobody has asked for this limit, so it must not look like a hung disk. Invariants: large writes
-//! keep flowing, and no write waits here for longer than [`WAIT_MAX`], however deep the queue is.
+//! The user has not asked for this limit, so it must not look like a hung disk. Invariants: large
+//! writes keep flowing, and no write waits here for longer than [`WAIT_MAX`], however deep the
+//! queue is.
 
 use crate::limits::SLOWDOWN_GENTLE_MIN;
 use crate::qos::throttle::Throttle;
@@ -11,9 +12,10 @@ use ogee_common::qos::{LimitKind, RateLimit, VolumeLimits};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A third of the IO timeout of Linux.
+/// Longest delay of a write: a third of Linux's default IO timeout.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// At a gentle rate, so many writes of up to [`LARGE_BYTES`] pass in a second.
+/// At least this many writes of up to [`LARGE_BYTES`] pass per second, unless the rate is below
+/// `SLOWDOWN_GENTLE_MIN`.
 const WRITES_MIN: u64 = 3;
 const LARGE_BYTES: u64 = 2 << 20;
 const MICROS_PER_SECOND: u64 = 1_000_000;
@@ -22,12 +24,13 @@ const MICROS_PER_SECOND: u64 = 1_000_000;
 pub(crate) struct Slowdown {
     /// Bytes per second; 0 means no limit.
     rate: AtomicU64,
-    /// Its tokens are microseconds, so a lower rate does not prolong an earlier write's debt.
+    /// The throttle's tokens are microseconds rather than bytes, so that lowering the rate does not
+    /// prolong the debt of an earlier write.
     pub(crate) throttle: Throttle,
 }
 
 impl Slowdown {
-    /// Returns what [`Throttle::set`] does.
+    /// Sets the rate. Like [`Throttle::set`], returns true if the caller must start the timer task.
     #[must_use]
     pub(crate) fn set(&self, bytes_per_second: u64) -> bool {
         self.rate.store(bytes_per_second, Ordering::Relaxed);
@@ -42,7 +45,7 @@ impl Slowdown {
         if rate == 0 {
             return false;
         }
-        // A small write costs the move a whole page.
+        // The move must copy a whole page even for a smaller write.
         let bytes = bytes.max(PAGE_BYTES.into());
         let per_large = rate.max(SLOWDOWN_GENTLE_MIN) / WRITES_MIN;
         let counted = bytes.min(per_large.saturating_mul(bytes.div_ceil(LARGE_BYTES)));

@@ -113,8 +113,9 @@ impl Meter {
         (!limit.is_none()).then(|| Self { limit, sustained: Bucket::full(limit.rate, saved), peak })
     }
 
-    /// Carries saved tokens over from the previous limit, up to the new capacity. A debt stays, or
-    /// a tenant could get past its ceiling by changing its limits after each large IO.
+    /// Carries saved tokens over from the previous limit, up to the new capacity. A debt is carried
+    /// over too. Otherwise a tenant could exceed its ceiling by changing its limits after each
+    /// large IO.
     fn after(mut self, before: &Self) -> Self {
         self.sustained.level = before.sustained.level.min(self.sustained.capacity);
         self

@@ -1,7 +1,8 @@
 //! What a program needs to copy only the changes of a volume: the changed chunks, and their pages.
 //!
-//! Both compare with the content that a position has *now*. Whoever keeps a copy of that content
-//! must also ask [`crate::AttachInfo::is_salvaged`].
+//! Both queries compare with the content that a position has *now*, which a salvage may have
+//! changed. A caller that keeps a copy of that content must also check
+//! [`crate::AttachInfo::is_salvaged`].
 
 use crate::block_device::{IoFuture, SnapshotPosition};
 use crate::failure::Result;
@@ -47,8 +48,8 @@ impl Volume {
         })
     }
 
-    /// While it is urgent, the IO of all handles gives way to no other volume. For a short copy
-    /// that a guest waits for.
+    /// Sets whether the IO of all handles is urgent, which stops congestion control from yielding
+    /// to other volumes. Use it for a short copy that a guest is waiting for.
     pub fn set_urgent(&self, is_urgent: bool) {
         self.now().at.windows.set_urgent(is_urgent);
     }
@@ -66,7 +67,8 @@ impl Volume {
         self.path().changed_chunks(chunks, since).await
     }
 
-    /// Whether a lazy restore is newer than `since`. The copysets do not know all of its pages.
+    /// Whether an incomplete lazy restore is newer than `since`. If so, the copysets cannot list
+    /// the changes, because some pages exist only in the backup.
     fn has_backup_after(&self, since: Option<SnapshotPosition>) -> bool {
         let Some(backup) = self.backup.as_ref().filter(|backup| !backup.is_complete()) else {
             return false;

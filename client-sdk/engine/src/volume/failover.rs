@@ -1,4 +1,4 @@
-//! What a gateway needs of a volume that passes between gateways under a connected host.
+//! Methods for NVMe gateways, between which a volume can fail over while a host stays connected.
 
 use super::{Volume, follow};
 use crate::block_device::IoFuture;
@@ -8,8 +8,9 @@ use ogee_common::id::CopysetId;
 use std::time::Duration;
 
 impl Volume {
-    /// Makes all later IO of earlier writers fail, if they have called this too. Call it before the
-    /// first IO. A read of a segment that was never written then costs a round trip.
+    /// Makes all later IO of earlier writers fail, provided that they have called this method too.
+    /// Call it before the first IO. Afterwards, a read of a segment that was never written costs a
+    /// round trip.
     ///
     /// Waits for the MDS and all copysets of the volume. Fails only if the attach ends. Does
     /// nothing for a reader.
@@ -26,8 +27,9 @@ impl Volume {
         })
     }
 
-    /// Succeeds only if no later writer had finished [`Volume::anchor`] when this was called. Waits
-    /// until the MDS or its first copyset answers. Does nothing for a reader.
+    /// Checks that this attach is still current. Succeeds only if no later writer had finished
+    /// [`Volume::anchor`] when this was called. Waits until the MDS or the volume's first copyset
+    /// answers. Does nothing for a reader.
     pub fn confirm_attach(&self) -> IoFuture<'_, ()> {
         Box::pin(async move {
             if self.at.is_read_only() {
@@ -41,22 +43,24 @@ impl Volume {
         })
     }
 
-    /// Whether an IO has waited for this long, and not in a queue that moves or for a rate limit.
+    /// Whether an IO has waited for at least `time`. Waiting for a rate limit, or in a queue that
+    /// makes progress, does not count.
     pub fn is_stalled(&self, time: Duration) -> bool {
         self.at.stats.longest_wait() >= Some(time) && !self.at.stats.has_queue_moved(time)
     }
 
-    /// Whether the MDS hears one of its replicas that this client has not reached for some seconds.
+    /// Whether this client has been unable for some seconds to reach a replica of the volume from
+    /// which the MDS still gets heartbeats.
     pub fn misses_replica(&self) -> bool {
         cuts::misses_replica(&self.at.cluster, &self.copysets())
     }
 
-    /// Whether the repository of its lazy restore has sent nothing for this long, although asked.
+    /// Whether the repository of the volume's lazy restore has left requests unanswered for `time`.
     pub fn misses_backup(&self, time: Duration) -> bool {
         self.now().backup.as_ref().is_some_and(|backup| backup.is_silent_for(time))
     }
 
-    /// The copysets that it is known to use.
+    /// The copysets in the volume's cached layout.
     pub fn copysets(&self) -> Vec<CopysetId> {
         self.now().at.layout.copysets()
     }

@@ -29,11 +29,13 @@ use ogee_proto::mds::{
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// How often a reader asks for changes. The MDS does not know its readers, so it cannot tell them.
+/// How often a reader polls the MDS for changes. The MDS does not track readers, so it cannot
+/// notify them.
 const READER_POLL: Duration = Duration::from_secs(5);
-/// Each refusal is a line in the audit log.
+/// Poll less often after a refusal, because each one adds a line to the audit log.
 const READER_POLL_AFTER_REFUSAL: Duration = Duration::from_secs(30);
-/// A reader of a live volume must learn of a switch before its writer gives up on the old pool.
+/// A reader of a live volume polls more often, because it must learn of a pool switch before the
+/// writer stops waiting for the old pool.
 const LIVE_READER_POLL: Duration = Duration::from_millis(750);
 const _: () = assert!(2 * LIVE_READER_POLL.as_millis() <= FORMER_POOL_WAIT.as_millis());
 
@@ -64,7 +66,8 @@ async fn follow_as_writer(weak: Weak<Succession>, session: Arc<ClientSession>) {
     }
 }
 
-/// Returns the new attach. `None` if the old one continues, or has been ended here.
+/// Completes a confirmed write hold. Returns the attach in the new pool, or `None` if the old
+/// attach continues or has been ended here.
 async fn switch(held: &HeldWrites) -> Option<AttachedLayer> {
     let Some(HoldOutcome { grant, closing_ticket }) = outcome(held).await else {
         held.at.end(true);
@@ -80,7 +83,8 @@ async fn switch(held: &HeldWrites) -> Option<AttachedLayer> {
     Some(next)
 }
 
-/// Asks until the MDS answers. `None` if the attach has ended.
+/// Asks the MDS whether the volume has switched pools, retrying until it answers. Returns `None` if
+/// the attach has ended.
 async fn outcome(HeldWrites { at, token, .. }: &HeldWrites) -> Option<HoldOutcome> {
     let _keep_alives = at.cluster.contact.await_stream();
     let request = FinishHoldRequest {
@@ -108,8 +112,9 @@ async fn outcome(HeldWrites { at, token, .. }: &HeldWrites) -> Option<HoldOutcom
     }
 }
 
-/// Makes the old head refuse readers of the live volume, before the first write that it would lack.
-/// The MDS orders the same, but that takes a heartbeat.
+/// Makes the old head layer refuse readers of the live volume before the first write to the new
+/// layer, so that they cannot read stale data. The MDS orders the same, but only with the next
+/// heartbeat.
 async fn close_old_head(HeldWrites { at, session, .. }: &HeldWrites, ticket: Bytes) {
     let info = AttachInfo { epoch: AttachEpoch::LAST, ..at.info.clone() };
     let layout = LayoutCache::new(info.layer, None);
@@ -138,7 +143,7 @@ fn successor(at: &Attachment, grant: &AttachGrant) -> Option<AttachedLayer> {
     }
 }
 
-/// Gives a read-only attach the changes of its volume.
+/// Polls the MDS for a read-only attach, and applies changes of the volume's pool, limits and size.
 async fn follow_as_reader(weak: Weak<Succession>) {
     let Some(at) = weak.upgrade().map(|it| it.now().at) else { return };
     let mds = at.cluster.mds.clone();
@@ -154,7 +159,8 @@ async fn follow_as_reader(weak: Weak<Succession>) {
         pause = if is_refused { READER_POLL_AFTER_REFUSAL } else { poll };
         let Ok(volume) = found else { continue };
         let Some(succession) = weak.upgrade() else { return };
-        // No refusal may ever come: clones keep old layers, and the old pool may be switched off.
+        // Detect a pool move here instead of waiting for a refused read, which may never come:
+        // clones keep old layers alive, and the old pool may be switched off.
         let at = succession.now().at;
         if volume.pool != at.info.pool && looked_at != Some(volume.layer) {
             looked_at = look_for_content(&succession, &at).await.then_some(volume.layer);
@@ -191,7 +197,7 @@ async fn look_for_content(succession: &Succession, at: &Attachment) -> bool {
     }
     let was_refused = at.admission.check() == Err(IoErrorKind::Gone);
     let snapshot = match (&at.info.name.snapshot, at.info.native.snapshot) {
-        // A hidden snapshot answers only to its name.
+        // A hidden snapshot can be attached only by name, and any other is attached by id.
         (Some(name), Some(id)) if !name.starts_with('.') => id_text(id.0),
         (name, _) => name.clone().unwrap_or_default(),
     };

@@ -25,7 +25,7 @@ use tokio::time::{timeout, timeout_at};
 pub(super) struct HeldWrites {
     pub(super) at: Arc<Attachment>,
     pub(super) token: u64,
-    /// The control task's own.
+    /// The control task's own session.
     pub(super) session: Arc<ClientSession>,
     since: Instant,
 }
@@ -46,7 +46,7 @@ impl Drop for HeldWrites {
     }
 }
 
-/// A hold that the client may still give up. Dropping this does so.
+/// A write hold that is not confirmed yet. Dropping it releases the hold.
 pub(super) struct PendingHold {
     pub(super) token: u64,
     confirm: oneshot::Sender<()>,
@@ -68,7 +68,7 @@ impl PendingHold {
         }
     }
 
-    /// Stops the clock. `None` if the hold has expired.
+    /// Confirms the hold, so that it no longer expires. Returns `None` if it has already expired.
     pub(super) async fn confirm(mut self) -> Option<HeldWrites> {
         self.confirm.send(()).ok()?;
         sim::record(|| SimEvent::Hold { is_confirmed: true });
@@ -92,7 +92,8 @@ async fn hold(
 ) -> Option<HeldWrites> {
     let token = order.token;
     let path = DataPath::new(&at, &session);
-    // The guest still writes during this. It leaves little to do in the pause.
+    // Connect and raise the fences while the guest still writes, so that little work is left for
+    // the pause.
     let prepare =
         async { reaches(&session, &order).await && path.fence_everywhere().await.is_ok() };
     if timeout(HOLD_PREPARE_TIMEOUT, prepare).await != Ok(true) {
@@ -124,8 +125,8 @@ async fn hold(
     }
 }
 
-/// Whether half of the named chunkservers of the new pool answer. A guest behind a firewall would
-/// hang after the switch.
+/// Whether at least half of the named chunkservers of the new pool accept a connection. Without
+/// this check, a guest behind a firewall would hang after the switch.
 async fn reaches(session: &Arc<ClientSession>, order: &HoldOrder) -> bool {
     let named = order.chunkservers.iter().filter_map(ReplicaAddr::of);
     let attempts: FuturesUnordered<_> = named.map(|to| session.connect(to)).collect();

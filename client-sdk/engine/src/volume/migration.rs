@@ -13,7 +13,8 @@ use ogee_common::id::CopysetId;
 use ogee_proto::mds;
 use std::time::Duration;
 
-/// Enough for an election, or to find a relay around a broken link.
+/// How long to try to reach the data: enough for an election, or to find a relay around a broken
+/// link.
 const DATA_PATH_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -54,8 +55,8 @@ impl Volume {
         })
     }
 
-    /// Waits for a connection to each copyset's leader. An empty volume has none, so half of the
-    /// chunkservers that its grant names must answer.
+    /// Waits for a connection to each copyset's leader. An empty volume has no copysets, so instead
+    /// half of the chunkservers that its grant names must answer.
     async fn reach_data(&self) {
         let copysets = self.at.layout.copysets();
         if copysets.is_empty() {

@@ -27,13 +27,15 @@ use ogee_proto::mds::{AttachGrant, AttachVolumeRequest, FindVolumeRequest, StatV
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A copy of few changes ends sooner, and so never pays for the layout of a large volume.
+/// How long bulk work waits before it loads the whole layout. A copy of a few changes finishes
+/// sooner, and so never pays for loading the layout of a large volume.
 const BULK_LAYOUT_DELAY: Duration = Duration::from_secs(5);
 
-/// The current name of what was asked for as `wanted`. A grant has no snapshot's name.
+/// The current name of the volume or snapshot that was requested as `wanted`. A grant does not
+/// contain a snapshot's name, so that part comes from `last_name` or the snapshot's id.
 fn called_now(wanted: VolumeRef, last_name: &VolumeRef, grant: &AttachGrant) -> VolumeRef {
     let path = grant.volume.as_ref().and_then(|volume| VolumePath::parse(&volume.path).ok());
-    // A mirror's secondary is read as the snapshot of its last whole sync.
+    // Opening a mirror's secondary grants the snapshot of its last complete sync.
     let round = (grant.snapshot != 0).then(|| id_text(grant.snapshot));
     VolumeRef {
         path: path.unwrap_or_else(|| last_name.path.clone()),
@@ -48,12 +50,13 @@ pub(super) enum KeyChoice<'a> {
     Find(&'a Keyring),
     /// The volume must have this key.
     Known(&'a DataKey),
-    /// IO passes as it is. The volume must have the data key with this fingerprint, or none for 0.
+    /// Pass data through without encrypting or decrypting it. The volume's data key must have this
+    /// fingerprint; 0 means an unencrypted volume.
     Stored(u64),
 }
 
 /// Asks for a grant, and returns it with the key for its IO. The MDS refuses a request that does
-/// not name the volume's data key. So a client without the key fences nobody.
+/// not name the volume's data key, so a client without the key cannot fence the current writer.
 async fn ask(
     cluster: &Cluster,
     request: AttachVolumeRequest,
@@ -152,7 +155,7 @@ impl OpenedVolume {
                 if source.kind == MdsErrorKind::InvalidArgument);
             if may_need_backup && opener.is_some() && !request.reads_backups {
                 match backup_attach::check_before_attach(cluster, number, volume).await {
-                    // The first refusal says what to do.
+                    // Keep the first refusal, whose message tells the user what to do.
                     Err(OpenError::NoRepository { .. }) => {}
                     Err(error) => return Err(error),
                     Ok(()) => {
@@ -162,7 +165,8 @@ impl OpenedVolume {
                 }
             }
             let (grant, key) = answer?;
-            // A snapshot may have another backup than its volume.
+            // Fetch access again, because a snapshot may have a different backing backup than its
+            // volume.
             let fetched = backup_attach::fetch_access(cluster, grant.backup.as_ref(), &name).await;
             if let Err(error) = fetched {
                 backup_attach::release_grant(cluster, &grant).await;
@@ -191,7 +195,8 @@ impl OpenedVolume {
         )
     }
 
-    /// Starts the tasks of one attach. `follow.rs` has the one that lasts longer.
+    /// Checks the grant and starts the background tasks of one attach. The control task, which
+    /// survives pool moves, is started in `follow.rs`.
     fn start(
         cluster: &Cluster,
         disk: Option<DiskId>,
@@ -212,7 +217,7 @@ impl OpenedVolume {
         if let Some(granted) = &grant.volume {
             volume.at.limit(granted.limits.as_ref(), granted.ceiling.as_ref());
         }
-        // With the whole layout, a later MDS outage does not affect IO.
+        // Load the whole layout now, so that a later MDS outage does not affect IO.
         let loading = watch::load_layout(Arc::downgrade(&volume.at));
         let is_bulk = cluster.0.config.workload == Workload::Bulk;
         volume.at.spawn(async move {

@@ -22,7 +22,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// What new clients get in place of an outdated attach.
 pub(super) enum Renewal {
     Reopened(OpenedVolume),
-    /// The new content cannot be opened, so their IO must fail.
+    /// The new content cannot be opened, so the new clients' IO must fail.
     Gone,
 }
 
@@ -46,7 +46,8 @@ async fn reopen_if_replaced(at: &Attachment, key: KeyChoice<'_>) -> Option<Opene
         read_only: true,
         client: cluster.0.client,
         description: cluster.0.config.description.clone(),
-        // This grant is only looked at. A refusal would hide that a lazy restore has begun.
+        // Claim to read backups, because this grant is only inspected. Otherwise a refusal would
+        // hide that a lazy restore has replaced the content.
         reads_backups: true,
         data_key: info.data_key,
         ..AttachVolumeRequest::default()

@@ -8,7 +8,7 @@ use ogee_common::sim;
 use std::ops::Range;
 
 const PAGE: usize = PAGE_BYTES as usize;
-/// Each run splits the write into further requests, which a shorter run would not be worth.
+/// Shortest run of zeros that is split off. A shorter run would not be worth the extra requests.
 const RUN_BYTES_MIN: usize = 64 << 10;
 
 /// A part of a change to a volume. Offsets and lengths are in bytes.

@@ -1,8 +1,10 @@
-//! The attach that serves an open volume now. A move to another pool replaces it with one for the
-//! new layer, which has its own layout, fences and ticket. `follow.rs` does that.
+//! Tracks which attach currently serves an open volume. When the volume moves to another pool,
+//! `follow.rs` replaces the attach with one for the new layer, which has its own layout, fences and
+//! ticket.
 //!
-//! Invariants: until the first switch, an IO pays one load for this. A replaced attach has ended,
-//! so its IO fails soon, and `volume.rs` repeats that IO. No IO starts while a switch is in doubt.
+//! Invariants: until the first switch, this costs an IO only an atomic load. A replaced attach has
+//! ended, so its IO soon fails and `volume.rs` repeats it on the new attach. No IO starts while a
+//! switch is in doubt.
 
 use crate::attachment::Attachment;
 use crate::backed::fetch::LazyBackup;
@@ -24,7 +26,8 @@ pub(super) struct AttachedLayer {
 #[derive(Debug)]
 struct SuccessionState {
     now: AttachedLayer,
-    /// The MDS may have switched. So a refusal by the old layer says nothing about the volume.
+    /// Whether the MDS may have switched the volume to the new pool. If so, a refusal by the old
+    /// layer does not mean that the volume is fenced or gone.
     is_in_doubt: bool,
     is_closed: bool,
 }
@@ -33,7 +36,8 @@ struct SuccessionState {
 pub(super) struct Succession {
     is_untouched: AtomicBool,
     state: watch::Sender<SuccessionState>,
-    /// Locked while a reader asks where its content is. True once that is known to be nowhere.
+    /// Locked while a reader asks the MDS where its content has moved. True once the content is
+    /// known to be gone.
     pub(super) is_gone: tokio::sync::Mutex<bool>,
     /// The control task, which outlives each attach.
     pub(super) task: Mutex<Option<AbortOnDrop<()>>>,

@@ -35,7 +35,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A move that dies must not leave its volume slow.
+/// A slowdown expires after this time unless it is renewed, so that a failed pool move does not
+/// leave its volume throttled.
 const SLOW_FOR: Duration = Duration::from_secs(10);
 
 /// Watches a write attach until it confirms a hold. Yields `None` if the attach ends first.
@@ -64,7 +65,8 @@ pub(super) fn until_switch(
         holding: None,
         slowing: None,
     };
-    // The timer of an earlier watcher has ended with it.
+    // Remove any slowdown, because the timer that would end it was dropped with the earlier
+    // watcher.
     at.slow(0);
     watcher.run()
 }
@@ -99,7 +101,7 @@ struct AttachWatcher {
     /// For the requests of holds.
     session: Arc<ClientSession>,
     holding: Option<PendingHold>,
-    /// The timer that ends a move's limit.
+    /// The timer that ends a pool move's slowdown.
     slowing: Option<AbortOnDrop<()>>,
 }
 
@@ -286,8 +288,8 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
     }
 }
 
-/// Fences an attach that the MDS has ended. That is no news to a client that is detaching, or to a
-/// gateway, whose volumes move in normal operation.
+/// Fences an attach that the MDS has ended. No warning is logged for a client that is detaching, or
+/// for a gateway, whose volumes move between gateways in normal operation.
 fn end_by_mds(at: &Attachment, why: &str) {
     if at.admission.check_new().is_ok() && !at.layout.is_anchored() {
         tracing::warn!(target: "controlpath", volume = %at.info.name, "{why}");
