@@ -22,7 +22,8 @@ const VHOST_CONTROL_REPLY_LIMIT: Duration = Duration::from_secs(60);
 /// Pause between attempts to connect while the daemon's backlog is full.
 const BACKLOG_PAUSE: Duration = Duration::from_millis(50);
 
-/// Waits for room in the backlog, because a non-blocking connect to a UNIX socket fails without it.
+/// Connects, retrying while the daemon's backlog is full. A non-blocking connect to a UNIX socket
+/// fails instead of waiting in that case.
 async fn connect(control: &Path) -> io::Result<UnixStream> {
     loop {
         match UnixStream::connect(control).await {
@@ -63,8 +64,8 @@ pub fn ask(control: &Path, request: Request) -> BoxFuture<'_, Result<Reply>> {
     })
 }
 
-/// Asks the daemon which disk has this name. So a command needs no certificate of its own, and
-/// cannot mean another cluster than the daemon.
+/// Asks the daemon which disk has this name. Going through the daemon means that a command needs no
+/// certificate of its own, and cannot resolve the name in a different cluster than the daemon's.
 pub async fn resolve(control: &Path, name: &VolumeRef) -> Result<DiskId> {
     match ask(control, Request::Resolve(name.to_string())).await? {
         Reply::Disk(disk) => Ok(disk),

@@ -1,7 +1,7 @@
-//! [`HostError`]: all that can fail in this crate, with its class and its wording.
+//! [`HostError`]: every error of this crate, with its class and its message.
 //!
-//! Messages reach users through the control socket and the logs too, so they carry their advice.
-//! Invariant: following that advice word for word is safe.
+//! Messages also reach users through the control socket and the logs, so they include their own
+//! advice. Invariant: following that advice literally is safe.
 
 use crate::daemon::UpgradeError;
 use crate::mds_error::{advice, describe};
@@ -34,7 +34,7 @@ pub enum HostError {
     /// A step that fails only through a bug or a lack of resources.
     #[error("{step}")]
     Internal { step: &'static str, source: Box<dyn Error + Send> },
-    /// Another party has worded this error: the launcher, a daemon or a child process.
+    /// An error whose message comes from the launcher, a daemon or a child process.
     #[error("{message}")]
     Relayed { kind: ErrorKind, reason: Option<&'static str>, message: String },
     #[error("second signal: {effect}")]

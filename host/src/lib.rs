@@ -1,5 +1,5 @@
-//! Code for hosts that use volumes. [`daemon`] serves them, over vhost-user and NBD. [`nbd`] has
-//! its entry for `ogee daemon nbd`, and the supervisor of `/dev/nbdN`. [`vm`] has what concerns
+//! Code for hosts that use volumes. [`daemon`] serves them over vhost-user and NBD. [`nbd`]
+//! contains the entry point of `ogee daemon nbd`, and the supervisor of `/dev/nbdN`. [`vm`] manages
 //! whole virtual machines.
 //!
 //! This crate parses no arguments and prints no results: `cli` does both. Its entry points return

@@ -1,5 +1,5 @@
-//! The class of a failed MDS call, and its wording. The daemons send both over the control socket,
-//! and the commands print the same.
+//! The error class and message for a failed MDS call. Daemons send both over the control socket,
+//! and commands print the same text.
 
 use ogee_client::MdsCallError;
 use ogee_os::error::ErrorKind;

@@ -56,7 +56,8 @@ pub(crate) async fn look_up_disk(
     look_up_known(cluster, last_name, native(cluster, disk, last_name).await?.volume).await
 }
 
-/// The id with this cluster's numbers. Fails with `NotFound` for a disk of another cluster.
+/// Translates a disk id to its native id in this cluster. Fails with `NotFound` for a disk of
+/// another cluster.
 pub(crate) async fn native(cluster: &Cluster, disk: DiskId, name: &VolumeRef) -> Result<DiskId> {
     cluster.mds().native_disk(disk).await.map_err(|e| HostError::mds(VolumeStep::Open, name, e))
 }
@@ -87,7 +88,8 @@ pub async fn open_disk(
     options: &AttachOptions,
 ) -> Result<Volume> {
     match opened(name, Volume::open_disk(cluster, disk, name, mode, options).await) {
-        // A VM or a claim is started by its manager, which has neither --incoming nor --steal.
+        // Omit the advice about --incoming and --steal. A VM or a claim is started by its manager,
+        // which has neither option.
         Err(HostError::AttachedElsewhere { name, error })
             if options.owner.as_ref().is_some_and(Owner::is_lasting) =>
         {

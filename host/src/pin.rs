@@ -1,7 +1,7 @@
 //! A pin: the disk id that a name had at its first use, in the file `DIR/NAME.disk`.
 //!
-//! Units and `/etc/ogee/nbdtab` name volumes. The pin keeps them on their disk after a rename and a
-//! reboot. Invariant: only an operator changes or removes a pin.
+//! Units and `/etc/ogee/nbdtab` refer to volumes by name. The pin keeps them on the same disk after
+//! a rename and a reboot. Invariant: only an operator changes or removes a pin.
 
 use crate::error::{HostError, OnFile, Result};
 use crate::served::or_missing;

@@ -1,15 +1,17 @@
-//! Remembers what a socket served last, beyond the end of the attachment and of the daemon.
+//! Remembers what a socket served last, even after the attachment and the daemon have ended.
 //!
-//! A saved or suspended guest has caches of its volume, but cannot tell us of which state. So we
-//! assume that it is the socket's last user. The same holds for a mapped NBD device.
+//! A saved or suspended guest has cached data of its volume, but cannot tell us from which state of
+//! the volume. We therefore assume that the guest is the socket's last user. The same applies to a
+//! mapped NBD device.
 //!
 //! ```text
 //! PATH.served    the lineage, our last attach epoch and its stamp; 16 hexadecimal digits each
 //! PATH.changed   the change marker: the volume has changed, and no guest has booted since
 //! ```
 //!
-//! Invariant: an outdated record becomes the marker by a rename, before a new record is written and
-//! before anything is served. Nothing is synced, because an older record only refuses more.
+//! Invariant: an outdated record is renamed to the marker before a new record is written and before
+//! anything is served. Nothing is synced, because a record that reverts to an older state can only
+//! cause more refusals.
 
 use crate::error::{HostError, OnFile, Result};
 use ogee_client::AttachInfo;
@@ -22,19 +24,20 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Whether nobody has attached a volume between two of its epochs. The boot epoch cannot tell this,
-/// because a migration keeps it.
+/// Whether no client has attached a volume between its epochs `last` and `now`. The boot epoch
+/// cannot show this, because a migration does not change it.
 pub(crate) fn is_same_epoch(last: AttachEpoch, now: AttachEpoch) -> bool {
     now < last || now.continues(last)
 }
 
-/// A state of a volume. A rollback or a replacement changes the lineage, and a writer the epoch.
+/// Identifies a state of a volume. A rollback or a replacement changes the lineage, and a new
+/// writer changes the epoch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct VolumeVersion {
     /// [`AttachInfo::lineage`], mixed with the cluster's id.
     pub(crate) lineage: u64,
     pub(crate) epoch: AttachEpoch,
-    /// That of the holder that served it, or 0.
+    /// The stamp of the holder that served this version, or 0.
     pub(crate) stamp: u64,
 }
 
@@ -48,7 +51,7 @@ impl VolumeVersion {
         Self { lineage: info.lineage ^ info.native.cluster, epoch: info.epoch, stamp: 0 }
     }
 
-    /// The state that the volume's last open has found.
+    /// The volume's version just before the open that began its current boot epoch.
     pub(crate) fn before_open(info: &AttachInfo) -> Self {
         Self { epoch: AttachEpoch(info.boot.0.saturating_sub(1)), ..Self::attached(info) }
     }
@@ -94,7 +97,8 @@ impl ServedRecord {
         options.open(&self.path).map_err(failed)?.write_all(text.as_bytes()).map_err(failed)
     }
 
-    /// Sets the change marker if `now` outdates the record. Otherwise returns the record's stamp.
+    /// Sets the change marker if the volume has changed between the record and `now`. Otherwise
+    /// returns the record's stamp, if any.
     pub(crate) fn mark_if_outdated(&self, now: VolumeVersion) -> Result<Option<u64>> {
         let last = self.read()?;
         if last.is_some_and(|last| last.is_outdated_by(now)) {

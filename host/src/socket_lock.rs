@@ -1,8 +1,8 @@
 //! A daemon's lock on its socket: a file next to the socket, which holds the daemon's client id.
 //!
-//! The next daemon on the socket finds the lock free, so it knows that its predecessor is dead. It
-//! is the same client to the MDS, so it need not wait for the takeover time even without a state
-//! file. The attach epoch still rises, so the dead daemon's requests are fenced.
+//! If the next daemon on the socket finds the lock free, it knows that its predecessor is dead. It
+//! reuses the client id, so it need not wait for the takeover time even without a state file. The
+//! attach epoch still rises, so the dead daemon's requests are fenced.
 //!
 //! ```text
 //! SOCKET.client, mode 0600:   two lines: "ogee-client 1", and the id in 16 hexadecimal digits

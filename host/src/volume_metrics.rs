@@ -64,7 +64,7 @@ const IN_FLIGHT: (&str, &str) = ("volume_ios_in_flight", "IOs in flight");
 /// The names of [`VolumeLabels::values`].
 pub(crate) const LABELS: [&str; 2] = ["volume", "domain"];
 
-/// Whose figures these are.
+/// The labels that identify a volume's metrics.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct VolumeLabels {
     volume: String,

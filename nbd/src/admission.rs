@@ -1,15 +1,16 @@
-//! Which connections a server keeps (ADR 0047).
+//! Limits the connections of a server (ADR 0047).
 //!
-//! A connection takes one of the server's slots only at the end of its handshake. Until then it is
-//! one of [`HANDSHAKES_MAX`], and a newer one may replace it. Invariants: requests run only under a
-//! slot. A connection that has a slot is never replaced.
+//! A connection takes one of the server's slots only at the end of its handshake. Until then it
+//! counts against [`HANDSHAKES_MAX`], and a newer connection may evict it. Invariants: requests run
+//! only on a connection that has a slot, and such a connection is never evicted.
 
 use crate::stats::NbdStats;
 use ogee_network::net::{HandshakeSlot, HandshakeSource, Handshakes};
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-/// Well below the 1,024 files that a process may open by default.
+/// Maximum number of concurrent handshakes: well below the 1,024 files that a process may open by
+/// default.
 const HANDSHAKES_MAX: usize = 256;
 
 #[derive(Clone)]
@@ -19,11 +20,11 @@ pub(crate) struct Admission {
     stats: NbdStats,
 }
 
-/// One connection. It frees its slot when it is dropped.
+/// The admission state of one connection. Dropping it frees the connection's slot.
 pub(crate) struct Applicant {
     server: Admission,
     handshake: Option<HandshakeSlot>,
-    /// Dropping it ends the handshake.
+    /// Dropped when the connection gets a slot, so that it stops counting as a handshake.
     is_waiting: Option<oneshot::Sender<()>>,
     slot: Option<OwnedSemaphorePermit>,
 }
@@ -33,7 +34,8 @@ impl Admission {
         Self { slots, handshakes: Handshakes::new(HANDSHAKES_MAX), stats }
     }
 
-    /// `None` if all slots are in use. An inherited client has no handshake, and so no `source`.
+    /// Registers a new connection. Returns `None` if all slots are in use. A client inherited in a
+    /// live upgrade has no handshake, and so no `source`.
     pub(crate) fn applicant(&self, source: Option<HandshakeSource>) -> Option<Applicant> {
         let mut new =
             Applicant { server: self.clone(), handshake: None, is_waiting: None, slot: None };
@@ -48,7 +50,7 @@ impl Admission {
 }
 
 impl Applicant {
-    /// Resolves if a newer connection replaces this one before it has a slot. Call it once.
+    /// Completes if a newer connection evicts this one before it has a slot. Call this only once.
     pub(crate) fn replaced(&mut self) -> impl Future<Output = ()> + use<> {
         let (is_waiting, admitted) = oneshot::channel();
         self.is_waiting = Some(is_waiting);

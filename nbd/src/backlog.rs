@@ -1,9 +1,11 @@
-//! Keeps a dead client's unread writes from undoing the IO of connections that were open already.
+//! Prevents the unread writes of a dead client from overwriting the IO of other connections that
+//! were already open. `succession.rs` covers connections that open later.
 //!
-//! While a TCP connection does not read, its client's hang-up may be stuck behind unread requests.
-//! Another connection may have taken over. So the paused one notes the ranges that all others
-//! touch. Invariant: its write to such a range runs only once its client is known to have been
-//! alive after that touch. Other requests never wait for this.
+//! While the server does not read from a TCP connection, the client's hang-up may be stuck behind
+//! unread requests, and another connection may have taken over. A paused connection therefore
+//! records the ranges that all other connections read or write (*touch*). Invariant: its write to
+//! such a range runs only once its client is known to have been alive after that touch. The other
+//! connections never have to wait before they touch a range.
 
 use crate::flow::TICK;
 use ogee_common::clock::{self, Instant};
@@ -13,22 +15,25 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A busy connection pauses all the time. A shorter pause than this counts as network delay, which
-/// no server can see. Otherwise busy connections with overlapping IO would hold each other up.
+/// Pauses in reading that are shorter than this are treated like network delay, which no server can
+/// detect. Busy connections pause all the time, so otherwise those with overlapping IO would delay
+/// each other.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Further ranges widen the nearest one.
+/// Number of touched ranges kept per connection. A further range is merged with the nearest one.
 const TOUCHES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 struct Touches {
-    /// Since when the connection may have had unread requests, and has sent nothing.
+    /// Since when the connection may have had unread requests without sending a reply.
     silent_since: Option<Instant>,
-    /// Oldest first.
+    /// The ranges that other connections touched, with the time of each touch, oldest first.
     ranges: Vec<(Instant, Range<u64>)>,
 }
 
 impl Touches {
-    /// Leaves the ranges of earlier pauses alone: they must not be forgotten with this one.
+    /// Removes and returns the range of the current pause that is nearest to `to`. Ranges from
+    /// earlier pauses are not merged, because they would be forgotten if this pause turns out to be
+    /// short.
     fn take_nearest(&mut self, to: &Range<u64>) -> Option<Range<u64>> {
         let gap = |r: &Range<u64>| r.start.max(to.start).saturating_sub(r.end.min(to.end));
         let all = self.ranges.iter().enumerate();
@@ -42,17 +47,19 @@ impl Touches {
 #[derive(Debug, Default)]
 pub(crate) struct Backlogs(Mutex<Vec<Weak<Mutex<Touches>>>>);
 
-/// One connection's part.
+/// One connection's entry in the export's `Backlogs`.
 pub(crate) struct Backlog<'a> {
     all: &'a Backlogs,
     own: Arc<Mutex<Touches>>,
-    /// The first reply that has not yet had a round trip to provoke a reset.
+    /// The time of the first reply that has not yet had a round trip in which to provoke a TCP
+    /// reset.
     replied_at: Option<Instant>,
-    /// When the client is known to have been alive; `None` once the connection closes.
+    /// The latest time at which the client is known to have been alive; `None` once the connection
+    /// closes.
     alive_at: Option<watch::Sender<Instant>>,
 }
 
-/// Holds a write back.
+/// A write that must wait until its client is known to have been alive at `touched_at`.
 #[derive(Debug)]
 pub(crate) struct HeldWrite {
     touched_at: Instant,
@@ -60,7 +67,7 @@ pub(crate) struct HeldWrite {
 }
 
 impl HeldWrite {
-    /// Waits for a heartbeat. `false` if the connection closed without one.
+    /// Waits for proof that the client was alive. Returns `false` if the connection closes first.
     pub(crate) async fn may_run(mut self) -> bool {
         self.alive_at.wait_for(|alive_at| *alive_at >= self.touched_at).await.is_ok()
     }
@@ -75,7 +82,8 @@ impl<'a> Backlog<'a> {
         Self { all, own, replied_at: None, alive_at: Some(watch::Sender::new(clock::now())) }
     }
 
-    /// Tells the other connections of a request. Call it before that enters the write order.
+    /// Records a request's range in all other paused connections. Call this before the request
+    /// enters the write order.
     pub(crate) fn touch(&self, range: &Range<u64>) {
         let list = self.all.0.lock();
         for other in list.iter().filter_map(Weak::upgrade).filter(|o| !Arc::ptr_eq(o, &self.own)) {
@@ -93,7 +101,8 @@ impl<'a> Backlog<'a> {
         }
     }
 
-    /// Whether a write must wait. Call it after the write has entered the write order.
+    /// Returns a hold if another connection touched this range during a pause. Call this after the
+    /// write has entered the write order.
     pub(crate) fn hold(&self, write: &Range<u64>) -> Option<HeldWrite> {
         let own = self.own.lock();
         let overlaps = |range: &Range<u64>| range.start < write.end && write.start < range.end;
@@ -105,12 +114,13 @@ impl<'a> Backlog<'a> {
         self.alive_at.as_ref().is_some_and(|alive_at| alive_at.receiver_count() > 0)
     }
 
-    /// The connection leaves requests unread.
+    /// Records that the connection has stopped reading requests.
     pub(crate) fn paused(&self) {
         self.own.lock().silent_since.get_or_insert_with(clock::now);
     }
 
-    /// Forgets a short pause. After a long one, requests may stay unread for a while.
+    /// Records that the connection reads again, and forgets a short pause. A long pause stays in
+    /// effect, because requests from it may remain unread for a while.
     pub(crate) fn resumed(&self) {
         let mut own = self.own.lock();
         if let Some(since) = own.silent_since.take_if(|since| since.elapsed() < PAUSE_MIN) {
@@ -118,14 +128,16 @@ impl<'a> Backlog<'a> {
         }
     }
 
-    /// The host of a dead client answers a reply with a reset.
+    /// Records that a reply was sent. The host of a dead client answers it with a TCP reset, so the
+    /// absence of a reset one round trip later proves that the client was alive.
     pub(crate) fn replied(&mut self) {
         self.resumed();
         self.own.lock().silent_since = None;
         self.replied_at.get_or_insert_with(clock::now);
     }
 
-    /// Call this only if no hang-up has arrived. `is_drained`: none can be stuck either.
+    /// Updates the time at which the client was alive. Call this only if no hang-up has arrived.
+    /// `is_drained` means that no input is unread, so no hang-up can be stuck behind it either.
     pub(crate) fn tick(&mut self, is_drained: bool) {
         let replied_at = self.replied_at.take_if(|at| at.elapsed() >= TICK);
         if is_drained {
@@ -135,7 +147,7 @@ impl<'a> Backlog<'a> {
         }
     }
 
-    /// All that the client has sent is read, and it has not died.
+    /// Records that everything the client sent has been read, with no sign that it has died.
     pub(crate) fn drained(&self) {
         self.own.lock().silent_since = None;
         self.was_alive(clock::now());
@@ -148,7 +160,7 @@ impl<'a> Backlog<'a> {
         }
     }
 
-    /// Drops the writes that still wait.
+    /// Makes the writes that are still held fail, so that they never run.
     pub(crate) fn close(&mut self) {
         self.alive_at = None;
     }

@@ -26,11 +26,13 @@ use tokio::sync::{Semaphore, watch};
 /// reply is not lost.
 const NBD_LINGER: Duration = Duration::from_secs(1);
 
-/// Before a client is turned away, the server gets this long to notice that the last one has left.
+/// Before a client is rejected, the server checks this many times whether the previous client has
+/// left.
 const RIVAL_POLLS: u32 = 50;
 const RIVAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// During an upgrade guests wait for every handshake. It gets this long, and is then closed.
+/// A live upgrade pauses guests until every handshake has ended. A handshake that delays it for
+/// this many polls is therefore closed.
 const FREEZE_POLLS: u32 = 5;
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -98,7 +100,8 @@ impl WorkerContext {
         futures_util::future::join_all(renewed).await
     }
 
-    /// Returns stand-ins for the exports that are no longer what an inherited client had.
+    /// Returns always-failing replacements for the exports whose device is not the `generation`
+    /// that an inherited client was using.
     fn lost_since(&self, generation: u64) -> Vec<Option<OpenExport>> {
         let lost = |export: &OpenExport| OpenExport {
             device: AnyDevice::new(LostDisk(export.device.info())),
@@ -157,7 +160,7 @@ fn log_end(peer: &str, ended: Result<(), ConnectionError>) {
     }
 }
 
-/// Resolves once a freeze has waited for long enough.
+/// Completes once a pending freeze has waited too long for this connection's handshake.
 async fn freeze_is_overdue(freezes: &FreezeReceiver<FrozenClient>) {
     let mut polls = 0;
     while polls < FREEZE_POLLS {

@@ -4,7 +4,7 @@
 //! its data never reaches the client. A write holds its slot in the export's write order from
 //! before it starts until it ends. Every completed write is durable, so FUA needs no extra work.
 //! A read waits for earlier overlapping writes that came over TCP. Their client may have died
-//! unnoticed, and its successor must not see data change that it has read.
+//! unnoticed, and a client that takes over must not see data change after it has read it.
 
 use crate::backlog::{Backlog, HeldWrite};
 use crate::context::{self, ContextExtents, StatusExtent};
@@ -99,7 +99,7 @@ impl RequestWork {
         self.queued.is_some()
     }
 
-    /// Bytes that it keeps in memory until it is answered.
+    /// The number of bytes that the request keeps in memory until it is answered.
     pub(crate) fn bytes(&self) -> usize {
         match self.command {
             Command::Read { len, .. } => len as usize,
@@ -110,8 +110,11 @@ impl RequestWork {
     }
 }
 
-/// Executes a request. `None`: it never ran and gets no reply, so that a live client resends it.
-/// It keeps a clone of `at_device` once it waits for no other request.
+/// Executes a request. Returns `None` if the request never ran and must get no reply, so that a
+/// client that is still alive resends it.
+///
+/// The future holds a clone of `at_device` once it no longer waits for other requests, which lets
+/// the caller count the requests at the device.
 pub(crate) async fn execute(
     export: &OpenExport,
     work: RequestWork,
@@ -129,7 +132,8 @@ pub(crate) async fn execute(
         Command::Read { offset, len, .. } => {
             export.order.ready_to_read(offset..offset + u64::from(len)).await;
         }
-        // A reported hole is as good as a read of zeros.
+        // Wait as a read does, because a reported hole tells the client that the range reads as
+        // zeros.
         Command::BlockStatus { offset, len, .. } => {
             export.order.ready_to_read(offset..offset + len).await;
         }
@@ -161,7 +165,8 @@ async fn call(
         }
         Command::Write { offset } => odd_range::write(device, sector, offset, payload).await?,
         Command::Flush => match device.flush().await {
-            // The source of a migration flushes when it quits. All that it wrote is durable.
+            // The source of a migration flushes when it quits, after it has been fenced. Report
+            // success, because all its completed writes are durable.
             Err(error) if error.kind == IoErrorKind::Fenced => {}
             flushed => flushed?,
         },

@@ -1,22 +1,25 @@
-//! Flow control of one connection: how many requests it takes, and whether more may be unread.
+//! Flow control of one connection: how many requests it accepts, and whether more may be unread.
 //!
-//! A *share* is `NBD_CONNECTION_REQUESTS_MAX` requests or `NBD_CONNECTION_BYTES_MAX` bytes. Each
-//! connection owns one. If waiting requests fill it, the connection borrows the server's spare
-//! shares, so that it reaches the reads and discards behind them. No IO; time comes as ticks.
+//! A *share* is `NBD_CONNECTION_REQUESTS_MAX` requests or `NBD_CONNECTION_BYTES_MAX` bytes, and
+//! each connection owns one. If blocked requests fill that share, the connection borrows the
+//! server's spare shares, so that it can reach the reads and discards queued behind them. This
+//! module does no IO, and measures time in ticks.
 
 use crate::limits::{NBD_CONNECTION_BYTES_MAX, NBD_CONNECTION_REQUESTS_MAX};
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Time between two ticks. We take it as the longest round trip to a client.
+/// Time between two ticks. We assume that no round trip to a client takes longer.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// Spare shares of one server: 512 MiB, as much as 128 kernel requests of 4 MiB.
 pub(crate) const SPARE_SHARES: usize = 8;
-/// More than the socket buffers of both ends hold, so only a live client moves this many bytes.
+/// More than the socket buffers of both ends can hold, so transferring this many bytes proves that
+/// the client was alive.
 const LIVE_TRAFFIC_BYTES: u64 = 64 << 20;
-/// Ticks without a reply that make a stall. Two are a whole `TICK` apart.
+/// Ticks without a reply after which a connection counts as stalled. Two are needed to span a whole
+/// `TICK`.
 const STALL_TICKS: u32 = 2;
-/// Ticks for which a client that takes no replies may hold up newer connections.
+/// Ticks for which a client that does not read its replies may block newer connections.
 const UNRESPONSIVE_TICKS: u32 = 10;
 
 /// What a connection holds in memory.
@@ -32,8 +35,9 @@ impl Load {
     }
 }
 
-/// A FIN cannot pass a closed TCP window, but a client that has hung up answers a reply with a
-/// reset. So a stalled connection that cannot borrow reads again only a round trip after a reply.
+/// Detects a hang-up that is hidden behind unread requests. A FIN cannot pass a closed TCP window,
+/// but a client that has hung up answers a reply with a reset. A stalled connection that cannot
+/// borrow a share therefore resumes reading only one round trip after it has sent a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Probe {
     Unneeded,
@@ -48,7 +52,7 @@ pub(crate) struct FlowControl<'a> {
     is_tcp: bool,
     /// Bytes received and sent.
     traffic: u64,
-    /// Ticks in a row at which reading was paused and nothing had been sent.
+    /// Consecutive ticks at which reading was paused and nothing had been sent.
     stalled_ticks: u32,
     /// Ticks until all that the client sent during the last pause has arrived.
     backlog_ticks: u32,
@@ -88,14 +92,16 @@ impl<'a> FlowControl<'a> {
         }
     }
 
-    /// Notes that the connection leaves requests unread. That hides no hang-up on a UNIX socket.
+    /// Records that the connection has stopped reading requests. This matters only for TCP, because
+    /// a UNIX socket shows a hang-up even behind unread data.
     pub(crate) const fn paused(&mut self) {
         if self.is_tcp {
             self.backlog_ticks = STALL_TICKS;
         }
     }
 
-    /// `may_borrow`: nothing but waiting requests could keep the connection from reading.
+    /// Advances time by one tick, and borrows or returns shares. `may_borrow` means that only
+    /// blocked requests, and not unsent replies or a close, keep the connection from reading.
     pub(crate) fn tick(&mut self, load: Load, is_paused: bool, may_borrow: bool) {
         self.backlog_ticks = self.backlog_ticks.saturating_sub(1);
         if is_paused {
@@ -131,7 +137,8 @@ impl<'a> FlowControl<'a> {
         has_input || self.backlog_ticks > 0
     }
 
-    /// If the client died unnoticed at or before this much traffic, we have read all it sent.
+    /// A value of the traffic counter such that, if the client died unnoticed at or before that
+    /// point, everything it sent has been read. `None` if there is no such point yet.
     pub(crate) const fn settled_traffic(&self, has_input: bool) -> Option<u64> {
         self.traffic.checked_sub(if self.has_backlog(has_input) { LIVE_TRAFFIC_BYTES } else { 0 })
     }

@@ -1,8 +1,9 @@
 //! Freezes a server, so that another process can continue its connections (ADR 0015).
 //!
-//! Invariant: a frozen server touches no socket. Its requests keep running on the device. So it can
-//! either thaw, or die and leave them to a successor, which runs them again. That is what a client
-//! does after it reconnects. Only plaintext connections on UNIX sockets can be frozen.
+//! Invariant: a frozen server touches no socket, but its requests keep running on the device. The
+//! server can therefore either thaw, or exit and leave the requests to its successor, which runs
+//! them again, just as a client would after reconnecting. Only plaintext connections on UNIX
+//! sockets can be frozen.
 
 use crate::handshake::Agreement;
 use crate::listen::Listener;
@@ -12,22 +13,24 @@ use std::os::fd::OwnedFd;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// A connection between two messages, or in the middle of them.
+/// The state of a frozen connection, which may be in the middle of a request or a reply.
 #[derive(Debug)]
 pub struct FrozenClient {
     /// The connection.
     pub socket: OwnedFd,
     /// The result of its handshake.
     pub agreed: Agreement,
-    /// Of its device. If the successor has another one, the client gets errors.
+    /// The generation of the connection's device. If the successor's device has a different one,
+    /// the client gets errors.
     pub generation: u64,
-    /// Its unanswered requests in their order, and then what was received but not parsed.
+    /// The unanswered requests in order, followed by the bytes that were received but not yet
+    /// parsed.
     pub input: Vec<u8>,
     /// The unsent bytes of its replies.
     pub output: Vec<u8>,
 }
 
-/// What a frozen server has, for [`crate::NbdListening::inherit`].
+/// The sockets and state of a frozen server, for [`crate::NbdListening::inherit`].
 #[derive(Debug)]
 pub struct FrozenServer {
     /// In the order of [`crate::NbdConfig::listen`].
@@ -36,7 +39,8 @@ pub struct FrozenServer {
     pub clients: Vec<FrozenClient>,
 }
 
-/// Asks a server or a connection to stand still until `thaw`. One that ends drops the request.
+/// Asks a server or a connection to pause until `thaw` is cancelled. A recipient that is ending
+/// drops the request instead.
 #[derive(Debug)]
 pub(crate) struct FreezeRequest<T> {
     pub(crate) reply: oneshot::Sender<io::Result<T>>,
@@ -57,8 +61,9 @@ async fn ask<T>(whom: &FreezeSender<T>, thaw: &CancellationToken) -> io::Result<
 pub struct Freezer(pub(crate) FreezeSender<FrozenServer>);
 
 impl Freezer {
-    /// Freezes the server, until the guard or this future is dropped. `None` if it has ended. Waits
-    /// for connections that shake hands or close, so the caller needs a timeout.
+    /// Freezes the server until the returned guard or this future is dropped. Returns `None` if the
+    /// server has ended. Waits for connections that are in their handshake or closing, so the
+    /// caller needs a timeout.
     pub async fn freeze(&self) -> io::Result<Option<(FrozenServer, DropGuard)>> {
         let thaw = CancellationToken::new();
         let guard = thaw.clone().drop_guard();
@@ -67,7 +72,7 @@ impl Freezer {
 }
 
 impl FreezeRequest<FrozenServer> {
-    /// Freezes the connections, replies, and returns at the thaw.
+    /// Freezes the connections, replies with their state, and returns when the server is thawed.
     pub(crate) async fn obey(self, listeners: &[Listener], clients: &[FreezeSender<FrozenClient>]) {
         let collect = async {
             let listeners = listeners.iter().map(Listener::duplicate).collect::<io::Result<_>>()?;

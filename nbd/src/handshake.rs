@@ -162,7 +162,7 @@ pub struct Handshake {
     protection: Protection,
     /// Whether an option was refused for lack of TLS.
     refused_in_clear: bool,
-    /// Whether GO is refused, because another process has the export.
+    /// Whether GO is refused because another process is using the export.
     pub(crate) is_taken: bool,
 }
 

@@ -98,7 +98,7 @@ impl Listener {
         }
     }
 
-    /// The socket, for another process.
+    /// Duplicates the socket to pass it to another process. Fails for a TCP listener.
     pub(crate) fn duplicate(&self) -> io::Result<OwnedFd> {
         match self {
             Self::Unix { listener, .. } => listener.as_fd().try_clone_to_owned(),
@@ -106,9 +106,10 @@ impl Listener {
         }
     }
 
-    /// Continues with another process's [`Listener::duplicate`].
+    /// Takes over a socket from another process's [`Listener::duplicate`].
     pub(crate) fn adopt(at: &ListenOn, socket: OwnedFd) -> io::Result<Self> {
-        // The clients continue even if somebody has removed the socket's file.
+        // Ignore a failure to adopt the socket's file, so that the clients continue even if the
+        // file was removed.
         let path =
             if let ListenOn::Unix { path, .. } = at { BoundSocket::adopt(path).ok() } else { None };
         Ok(Self::Unix { listener: UnixListener::from_std(socket.into())?, _path: path })

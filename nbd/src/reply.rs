@@ -68,7 +68,7 @@ impl Replies {
         self.queue.unsent()
     }
 
-    /// A queue that begins with what another one has left [`Replies::unsent`].
+    /// Creates a queue that begins with the bytes that another queue left [`Replies::unsent`].
     pub(crate) fn after(framing: Framing, unsent: &[u8]) -> Self {
         let mut replies = Self::new(framing);
         replies.queue.heads().put_slice(unsent);

@@ -3,9 +3,9 @@
 //! Each thread has its own runtime and device handles, so threads share no SDK sockets or buffers.
 //! All exports share the thread's connections to chunkservers. An NBD connection stays on its
 //! thread. Invariants: connections beyond `connections_max` are logged and closed at once. A
-//! connection counts only after its handshake, so silent ones keep nobody out (`admission.rs`). At
-//! shutdown the server stops accepting, answers the requests in flight, and ends within
-//! `drain_timeout`.
+//! connection counts only after its handshake, so idle handshakes cannot lock out other clients
+//! (`admission.rs`). At shutdown the server stops accepting, answers the requests in flight, and
+//! ends within `drain_timeout`.
 
 use crate::admission::{Admission, Applicant};
 use crate::connection::{WorkerContext, serve};
@@ -93,19 +93,21 @@ pub struct NbdTls {
     pub mode: TlsMode,
 }
 
-/// Learns which processes use a server. `pid` is known only on a UNIX socket. The calls come from
-/// the threads that serve IO, so they must be quick.
+/// Is notified of the processes that use a server, and may reject them. `pid` is known only on a
+/// UNIX socket. The calls come from the threads that serve IO, so they must be quick.
 pub trait ClientObserver: std::fmt::Debug + Send + Sync {
-    /// Whether another process keeps this one out at the moment.
+    /// Whether this process must be rejected now because another one is using the export.
     fn is_taken(&self, pid: Option<u32>) -> bool;
 
-    /// A process was turned away for that reason.
+    /// Called when a process was rejected because another one is using the export.
     fn turned_away(&self, pid: Option<u32>);
 
-    /// A connection has completed its handshake. Returns false if another process came first.
+    /// Called when a connection has completed its handshake. Return false to reject it because
+    /// another process came first.
     fn connected(&self, pid: Option<u32>) -> bool;
 
-    /// That connection has ended. If the server has closed it, the client `may_return`.
+    /// Called when an accepted connection has ended. `may_return` is true if the server closed it,
+    /// so that the client may reconnect.
     fn disconnected(&self, pid: Option<u32>, may_return: bool);
 }
 
@@ -124,13 +126,14 @@ pub struct NbdConfig {
     pub drain_timeout: Duration,
     /// TLS settings; `None` means plaintext only.
     pub tls: Option<NbdTls>,
-    /// Whether to close the connections to an export that has grown. NBD tells a size only in the
-    /// handshake. Without this, a client may use the new part if it learns of it in another way.
+    /// Whether to close the connections to an export that has grown, because NBD reports the size
+    /// only in the handshake. If false, a client may still use the new space if it learns the size
+    /// in another way.
     pub close_on_growth: bool,
     /// Whether WRITE_ZEROES makes a hole even with the flag NO_HOLE. A copy of a whole disk needs
     /// this, because QEMU sets the flag for every hole of a disk that has no `discard='unmap'`.
     pub ignore_no_hole: bool,
-    /// Told of each client.
+    /// Notified of each client's connection and disconnection.
     pub observer: Option<Arc<dyn ClientObserver>>,
 }
 
@@ -253,8 +256,8 @@ impl NbdListening {
         Ok(Self::new(config, listeners, vec![]))
     }
 
-    /// Takes the sockets and the clients of a frozen server that will never thaw. That server must
-    /// have had this configuration, and the same exports.
+    /// Takes over the sockets and the clients of a frozen server, which must never thaw. That
+    /// server must have had this configuration and the same exports.
     pub fn inherit(config: NbdConfig, frozen: FrozenServer) -> io::Result<Self> {
         let sockets = config.listen.iter().zip(frozen.listeners);
         let listeners =
@@ -268,7 +271,7 @@ impl NbdListening {
         Self { config, listeners, stats, inherited, freezer: Freezer(freezer), freezes }
     }
 
-    /// Freezes the server while it runs.
+    /// Returns a handle that can freeze the running server.
     pub fn freezer(&self) -> Freezer {
         self.freezer.clone()
     }
@@ -380,7 +383,8 @@ impl NbdServer {
         })
     }
 
-    /// Resumes the inherited clients, and accepts on every listener. A stop waits for a thaw.
+    /// Resumes the inherited clients, and accepts on every listener until `stop`. While the server
+    /// is frozen, a stop waits for the thaw.
     async fn accept_until(
         &mut self,
         mut stop: BoxFuture<'_, ()>,
@@ -483,7 +487,7 @@ fn has_sound_contexts(export: &Export) -> bool {
         && names.iter().all(is_sound)
 }
 
-/// One server's part of a thread.
+/// One server's state on one IO thread.
 #[derive(Debug)]
 struct ServerWorker {
     runtime: Handle,
@@ -516,7 +520,7 @@ impl ServerWorker {
     ) -> FreezeSender<FrozenClient> {
         let (freezer, freezes) = mpsc::channel(1);
         let shared = self.shared.clone();
-        // Its own token, so that threads do not share a lock.
+        // Give each connection its own token, so that threads do not contend for the parent's lock.
         let cancel = self.cancel.child_token();
         self.runtime.spawn(async move {
             match client.register() {

@@ -88,7 +88,7 @@ impl Stream {
         u32::try_from(unix.peer_cred().ok()?.pid()?).ok().filter(|pid| *pid != 0)
     }
 
-    /// The socket, for another process.
+    /// Duplicates the socket to pass it to another process. Fails for TCP and TLS.
     pub(crate) fn duplicate(&self) -> io::Result<OwnedFd> {
         match self {
             Self::Clear(Socket::Right(unix)) => unix.as_fd().try_clone_to_owned(),
@@ -140,8 +140,8 @@ impl Stream {
         reports(fd, events)
     }
 
-    /// Whether a TCP socket holds input. It may even after a read was pending: the runtime learns
-    /// of input late, and makes a busy task yield.
+    /// Whether a TCP socket has unread input. This can be true even after a read returned
+    /// `Pending`, because the runtime learns of input late and forces busy tasks to yield.
     pub(crate) fn has_tcp_input(&self) -> bool {
         matches!(self.socket(), Some(Socket::Left(tcp)) if reports(tcp.as_fd(), PollFlags::IN))
     }

@@ -1,9 +1,10 @@
-//! Keeps a dead client's writes from running after the IO of its successor.
+//! Prevents a dead client's writes from running after the IO of a client that replaces it.
 //!
-//! NBD has no client identity, so any new connection may succeed any older one. Before it reads a
-//! request, it waits until each older connection to the export has *settled*: its client was alive
-//! after the new one arrived, or all its writes are in the write order or cancelled.
-//! `transmission.rs` decides that. A connection waits only for older ones, so this cannot deadlock.
+//! NBD has no client identity, so any new connection may be the successor of any older one. Before
+//! a new connection reads a request, it waits until each older connection to the export
+//! has *settled*: either its client was alive after the new connection arrived, or all its writes
+//! are in the write order or cancelled. `transmission.rs` decides when that is the case. A
+//! connection waits only for older ones, so this cannot deadlock.
 
 use crate::backlog::Backlogs;
 use parking_lot::Mutex;
@@ -17,7 +18,7 @@ type Waiter = oneshot::Sender<()>;
 #[derive(Debug, Default)]
 pub(crate) struct Succession {
     writers: Mutex<Vec<mpsc::Sender<Waiter>>>,
-    /// For successors that were connected already.
+    /// Protects successors that were already connected when the older client died.
     pub(crate) backlogs: Backlogs,
 }
 
@@ -45,7 +46,7 @@ impl Succession {
 /// The newer connections that wait for one connection. Dropping it releases them.
 pub(crate) struct Successors {
     arrivals: mpsc::Receiver<Waiter>,
-    /// With the connection's traffic in bytes at the time of arrival.
+    /// Each waiter, with this connection's traffic counter in bytes at the time the waiter arrived.
     waiting: Vec<(u64, Waiter)>,
 }
 
@@ -59,7 +60,7 @@ impl Successors {
         !self.waiting.is_empty()
     }
 
-    /// Releases those that arrived at or before this much traffic.
+    /// Releases the waiters that arrived when the traffic counter was at most `traffic`.
     pub(crate) fn release(&mut self, traffic: u64) {
         self.waiting.retain(|(arrived, _)| *arrived > traffic);
     }

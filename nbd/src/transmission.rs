@@ -17,8 +17,10 @@
 //!   starting them. A UNIX socket shows a hang-up immediately.
 //! - Reading starts when older connections have settled (`succession.rs`), and pauses at the limits
 //!   of `flow.rs`. A payload is a slice of the receive buffer.
-//! - A write that lay unread while others used its range waits for a heartbeat (`backlog.rs`).
-//! - Shutdown accepts no more requests and closes the connection. An unanswered request never ran.
+//! - A write that was left unread while other connections used its range waits until its client is
+//!   known to have been alive since (`backlog.rs`).
+//! - Shutdown accepts no more requests and closes the connection. Unless the drain timeout expires,
+//!   a request that it leaves unanswered never ran.
 
 use crate::backlog::{Backlog, Backlogs};
 use crate::connection::{ConnectionError, io_error};
@@ -73,13 +75,13 @@ struct RawRequest {
     payload: Bytes,
 }
 
-/// Where a transmission begins: after the handshake, or where a frozen one stood.
+/// The initial state of a transmission, from a handshake or from a frozen connection.
 #[derive(Debug)]
 pub(crate) struct TransmissionStart {
     pub(crate) agreed: Agreement,
     pub(crate) input: BytesMut,
     pub(crate) output: Vec<u8>,
-    /// Of the device that a frozen one had.
+    /// The generation of the frozen connection's device; `None` after a handshake.
     pub(crate) generation: Option<u64>,
 }
 
@@ -104,7 +106,8 @@ pub(crate) struct Transmission<'a> {
     replies: Replies,
     /// Whether the TLS stream may still buffer written data.
     unflushed: bool,
-    /// A send has failed, perhaps within a reply. The client would take further bytes for its rest.
+    /// Whether a send has failed, perhaps in the middle of a reply. Nothing more may be sent,
+    /// because the client would misread it as the rest of that reply.
     is_mute: bool,
     /// Payload bytes of requests in flight.
     held: usize,
@@ -241,7 +244,8 @@ impl<'a> Transmission<'a> {
         self.closing.take().unwrap_or(Ok(()))
     }
 
-    /// Pending while the connection is frozen. One that closes makes the freeze wait for its end.
+    /// Handles freeze requests, and is pending while the connection is frozen. A closing connection
+    /// does not freeze, so the freeze waits until it has ended.
     fn poll_thawed(&mut self, cx: &mut Context<'_>, export: &OpenExport) -> Poll<()> {
         while self.closing.is_none() {
             if let Some(thaw) = &mut self.thaw {
@@ -320,22 +324,25 @@ impl<'a> Transmission<'a> {
         if !self.stream.is_cut() {
             self.backlog.tick(!self.flow.has_backlog(self.stream.has_tcp_input()));
         }
-        // With no reply to expect and no room to read, no heartbeat can come.
+        // Break a deadlock: held writes wait for proof that the client is alive, but no request at
+        // the device will produce a reply, and there is no room to read more.
         if self.backlog.holds_writes() && at_device == 0 && self.flow.is_long_stalled() {
             self.cannot_send(io::ErrorKind::TimedOut.into());
         }
-        // A client that takes no replies must not keep all new ones out.
+        // Disconnect a client that does not read its replies, because it would block all newer
+        // connections.
         if is_awaited && has_unsent && self.flow.is_long_stalled() {
             self.cannot_send(io::ErrorKind::TimedOut.into());
         }
     }
 
-    /// The newer connections that arrived at or before this much traffic may continue.
+    /// The traffic count up to which this connection has settled. Newer connections that arrived at
+    /// or before it may continue.
     fn settled_traffic(&self, in_flight: usize) -> Option<u64> {
         let is_cut = self.stream.is_cut();
         if self.closing.is_some() {
-            // After DISC, waiting writes are not cancelled. They are in the write order, and must
-            // not keep out the client that would make room for them.
+            // After DISC, blocked writes are not cancelled. They are already in the write order, so
+            // they need not block a new client, which may be the one that frees space for them.
             let waits_on = self.disconnected && self.flow.is_long_stalled();
             (in_flight == 0 || !is_cut || waits_on).then_some(u64::MAX)
         } else {
@@ -402,7 +409,7 @@ impl<'a> Transmission<'a> {
         let payload = self.input.split_to(head.payload_len).freeze();
         let to = ReplyTo { cookie: head.cookie, offset: head.offset };
         if head.offset.saturating_add(head.len) > self.agreed.size_bytes {
-            // The kernel's device grows without a new handshake.
+            // Refresh the size, because the kernel's device can grow without a new handshake.
             self.agreed.size_bytes = export.device.info().size_bytes;
         }
         let take = || self.counters.take(head.kind, head.len, clock::now());

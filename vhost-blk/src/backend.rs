@@ -78,14 +78,16 @@ impl Queue {
         self.vring.get_ref().get_queue().ready()
     }
 
-    /// Keeps the loop from taking more chains, by `shut`, and completes the requests in flight.
+    /// Calls `shut` to stop the loop from taking more chains, then waits for the requests in flight
+    /// to complete.
     fn drain(
         &self,
         index: usize,
         stats: &VhostBlkStats,
         shut: impl FnOnce(&Vring),
     ) -> Result<(), GaveUp> {
-        // A dead back end's requests are in flight too, even before our task has found them.
+        // Wait until the queue task has seen the ring start. Requests left by a dead back end must
+        // be drained too, and the task may not have recovered them yet.
         if self.is_started() && self.vring.get_ref().is_enabled() {
             self.phase.wait_started();
         }
@@ -99,7 +101,7 @@ impl Queue {
 /// The device as one front end sees it.
 pub(crate) struct Backend {
     pub(crate) device: AnyDevice,
-    /// The front end's process, or 0 if we cannot see it.
+    /// The front end's process id, or 0 if it is in a pid namespace that we cannot see.
     pub(crate) pid: u32,
     pub(crate) config: ConfigSpace,
     /// See [`VhostBlkConfig::identity`].
@@ -115,7 +117,8 @@ pub(crate) struct Backend {
     pub(crate) memory_guard: MemoryGuard,
     /// The socket of the connection.
     stream: Mutex<Weak<UnixStream>>,
-    /// The front end sent a request that only a new hypervisor sends; see [`Backend::arrival`].
+    /// Whether the front end sent a request that only a new hypervisor sends; see
+    /// [`Backend::arrival`].
     pub(crate) is_new: AtomicBool,
     /// Set when a ring starts while no other ring runs; see [`Backend::must_tell_size`].
     has_begun: AtomicBool,
@@ -224,13 +227,14 @@ impl Backend {
         self.queues.iter().all(|queue| queue.phase.wait_idle(left()))
     }
 
-    /// Keeps all rings from taking requests, until [`Backend::thaw`].
+    /// Stops all rings from taking new requests, until [`Backend::thaw`].
     pub(crate) fn pause(&self) {
         self.queues.iter().for_each(|queue| queue.phase.pause());
     }
 
-    /// Keeps the paused rings from writing guest memory. Unanswered requests stay in their ring's
-    /// in-flight record and keep running on the device.
+    /// Stops the paused rings from writing guest memory. Unanswered requests stay in their ring's
+    /// in-flight record and keep running on the device. A ring without such a record must drain
+    /// within `limit` instead.
     pub(crate) fn hold(&self, limit: Duration) -> Result<(), FreezeError> {
         if self.wait_idle(VHOST_UPGRADE_DRAIN) {
             return Ok(());
@@ -299,7 +303,8 @@ impl Backend {
         if self.memory_guard.is_lost() { Err(FrontEndRefusal::MemoryLost) } else { Ok(()) }
     }
 
-    /// Lets the queues end the connection; see [`HangUpIfMemoryLost`].
+    /// Stores a weak reference to the socket, so that a queue task can close the connection; see
+    /// [`HangUpIfMemoryLost`].
     pub(crate) fn share_stream(&self, stream: UnixStream) -> Arc<UnixStream> {
         let stream = Arc::new(stream);
         *self.stream.lock() = Arc::downgrade(&stream);
@@ -406,7 +411,8 @@ impl Backend {
         let queue = &self.queues[index];
         let Some(_running) = queue.phase.enter() else { return Ok(()) };
         let Some(kick) = started_kick(&queue.vring).transpose() else { return Ok(()) };
-        // Classify the guest while a stop must still wait: a stopped ring looks unused.
+        // Classify the guest before clearing `starting`, while a request to stop the ring still has
+        // to wait. A stopped ring would look unused.
         let arrival = self.arrival();
         queue.phase.set_starting(false);
         let kick = kick.map_err(FrontEndRefusal::System)?;
@@ -437,13 +443,14 @@ impl Backend {
     }
 }
 
-/// Ends the connection when a queue stops because guest memory is lost. Only a new connection maps
-/// the memory again, and the front end makes none while this one is open.
+/// Closes the connection when a queue stops because guest memory is lost. Only a new connection
+/// maps the memory again, and the front end does not reconnect while this one is open.
 struct HangUpIfMemoryLost<'a>(&'a Backend);
 
 impl Drop for HangUpIfMemoryLost<'_> {
     fn drop(&mut self) {
-        // The protocol thread finishes its reply, and then finds the end of the stream.
+        // Shut down only the read side, so that the protocol thread can finish its current reply
+        // before it sees the end of the stream.
         if self.0.memory_guard.is_lost()
             && let Some(stream) = self.0.stream.lock().upgrade()
             && let Err(error) = stream.shutdown(Shutdown::Read)

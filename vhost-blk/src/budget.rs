@@ -1,29 +1,30 @@
 //! The memory for payloads in flight, which all devices of a process share (ADR 0028).
 //!
-//! A queue owns `VHOST_QUEUE_BYTES_OWN` for reads and again for writes, and borrows the rest. A
-//! device may borrow up to `VHOST_DEVICE_BYTES_MAX`, while it holds less than is free. Invariant:
-//! a queue without room has requests of its own in flight, and checks again when one completes. So
-//! no queue waits for another, and none has to wake another.
+//! Each queue owns `VHOST_QUEUE_BYTES_OWN` for reads and the same for writes, and borrows the rest.
+//! A device may borrow up to `VHOST_DEVICE_BYTES_MAX`, but only while it has borrowed less than
+//! remains free. Invariant: a queue without room has requests of its own in flight, and checks
+//! again when one completes. So no queue waits for another queue, or has to wake one.
 //!
-//! A queue with room may start a request of any size. So huge requests also need a permit of the
-//! device, which its queues get in the order in which they asked.
+//! A queue with room may start a request of any size. To bound the overshoot, huge requests also
+//! need one of the device's permits, which its queues get in FIFO order.
 
 use crate::limits::VHOST_QUEUE_BYTES_MAX;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Semaphore;
 
-/// The part of `VHOST_QUEUE_BYTES_MAX` that a virtqueue has whatever others hold.
+/// The part of `VHOST_QUEUE_BYTES_MAX` that a virtqueue can always use, regardless of other queues.
 const VHOST_QUEUE_BYTES_OWN: usize = 1 << 20;
 /// Bytes in flight that the virtqueues of one device may borrow beyond their own: enough for the
 /// reads and writes of one full virtqueue.
 const VHOST_DEVICE_BYTES_MAX: usize = 2 * VHOST_QUEUE_BYTES_MAX;
-/// See `VHOST_HUGE_REQUEST_BYTES`.
+/// Number of huge reads, and of huge writes, that a device runs at once. See
+/// `VHOST_HUGE_REQUEST_BYTES`.
 const VHOST_HUGE_REQUESTS_MAX: usize = 2;
 /// Bytes in flight that all virtqueues of a process may borrow beyond their own.
 const VHOST_SHARED_BYTES: usize = 1 << 30;
 
-/// The bytes that one device has borrowed, and those that all have.
+/// The bytes that one device has borrowed, and the total that all devices have borrowed.
 #[derive(Debug)]
 pub(crate) struct DeviceBudget {
     borrowed: AtomicUsize,

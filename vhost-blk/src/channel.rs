@@ -58,7 +58,7 @@ impl Channel {
             }
             Err(error) => {
                 tracing::warn!(target: "controlpath", %error, "failed to notify the front end of a size change");
-                // Part of the message may have been sent.
+                // Close the channel, because part of the message may have been sent.
                 *channel = None;
             }
         }

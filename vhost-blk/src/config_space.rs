@@ -89,9 +89,10 @@ pub(crate) struct ConfigWriteError {
 pub(crate) struct ConfigSpace {
     num_queues: u16,
     seg_max: u32,
-    /// Has no effect on IO. `BlockDevice` guarantees that a completed write is durable, so the
-    /// device starts in write-through mode, in which Linux sends no flushes. Flushes are accepted in
-    /// both modes, because a guest that has migrated here or outlived a daemon may remember the other.
+    /// The write cache mode, which has no effect on IO. `BlockDevice` guarantees that a completed
+    /// write is durable, so the device starts in write-through mode, in which Linux sends no
+    /// flushes. Flushes are accepted in both modes, because after a migration or a daemon restart
+    /// the guest may still assume write-back.
     writeback: AtomicBool,
     /// The device size that this front end last read, or 0 if it never did.
     reported_bytes: AtomicU64,
@@ -106,7 +107,8 @@ impl ConfigSpace {
     /// Reads `len` bytes at `offset`. An out-of-range read returns no bytes, which the front end
     /// treats as an error.
     pub(crate) fn read(&self, info: &DeviceInfo, offset: u32, len: u32) -> Vec<u8> {
-        // Cloud Hypervisor up to v50 asks at 256, where the space begins in virtio-mmio.
+        // Cloud Hypervisor up to v50 reads at offset 256, where the configuration space begins in
+        // virtio-mmio.
         let offset = if offset == VHOST_USER_CONFIG_OFFSET { 0 } else { offset };
         let bytes = self.bytes(info);
         let asked = bytes.get(offset as usize..).and_then(|rest| rest.get(..len as usize));

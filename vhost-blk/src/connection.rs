@@ -24,7 +24,8 @@ pub(crate) struct Connection {
     pub(crate) backend: Arc<Backend>,
     handler: Arc<Mutex<Handler>>,
     pub(crate) channel: Arc<Channel>,
-    /// False after the last message. A freeze holds this lock, so new messages wait in the socket.
+    /// Whether the connection still handles messages. A freeze holds this lock, so new messages
+    /// wait in the socket.
     pub(crate) is_open: Arc<tokio::sync::Mutex<bool>>,
 }
 
@@ -35,13 +36,13 @@ impl Connection {
         Self { stream, backend, handler, channel: Arc::default(), is_open: Arc::new(true.into()) }
     }
 
-    /// Begins with a front end that has just connected.
+    /// Creates the request handler for a front end that has just connected.
     pub(crate) fn begin(&self) -> Result<Requests, Error> {
         let stream = self.stream.try_clone().map_err(Error::ReqHandlerError)?;
         Ok(BackendReqHandler::from_stream(stream, Arc::clone(&self.handler)))
     }
 
-    /// Continues where a frozen connection stood, and starts its rings.
+    /// Restores a frozen connection from `state`, and starts its rings.
     pub(crate) fn resume(&self, state: &FrontEndState, files: &Files) -> Result<Requests, Error> {
         let requests = renegotiate(&self.stream, &self.handler, state)?;
         if let Some(channel) = state.channel {
@@ -69,7 +70,7 @@ impl Connection {
             // If this fails, `handle_request` will hit the same error and report it.
             let (request, channel) = peek_message(&self.stream).unwrap_or_default();
             let mut is_open = self.is_open.blocking_lock();
-            // It stays false after an error or a panic.
+            // Clear the flag first, so that it stays false after an error or a panic.
             *is_open = false;
             if let Some(channel) = channel {
                 self.channel.set(channel);

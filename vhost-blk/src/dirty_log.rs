@@ -33,8 +33,8 @@ use vm_memory::{
     VolatileMemory,
 };
 
-/// Bytes of the dirty log that a front end shares for a live migration: a bit for each 4 KiB up to
-/// guest-physical address 32 TiB.
+/// Maximum size of the dirty log. At one bit per 4 KiB, it covers guest-physical addresses up to 32
+/// TiB.
 const VHOST_LOG_BYTES_MAX: u64 = 1 << 30;
 
 /// Bytes of guest memory per bit (`VHOST_LOG_PAGE`), regardless of the host's page size.

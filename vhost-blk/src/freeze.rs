@@ -1,8 +1,9 @@
 //! Freezes a server, so that another process can continue its connections (ADR 0015).
 //!
-//! Invariants: a frozen server accepts nobody, reads no message and writes no guest memory. Its
-//! requests keep running on the device, and are in the in-flight memory. So it can either thaw, or
-//! die and leave them to a successor, which resubmits them as after a crash.
+//! Invariants: a frozen server accepts no connection, reads no message and writes no guest memory.
+//! Its requests keep running on the device, and stay recorded in the in-flight memory. The server
+//! can therefore either thaw, or exit and leave them to its successor, which resubmits them as it
+//! would after a crash.
 
 use crate::connection::Connection;
 use crate::handler::state::{Files, FrontEndState};
@@ -17,10 +18,11 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::timeout;
 
-/// Why a server was not frozen. It serves as before.
+/// Why a server could not be frozen. The server continues to run normally.
 #[derive(Debug, thiserror::Error)]
 pub enum FreezeError {
-    /// A message, a connect or a turn of a queue did not end in time.
+    /// Handling a message, accepting a connection or an iteration of a queue loop did not finish in
+    /// time.
     #[error("the hypervisor is waiting for a reply")]
     Busy,
     /// Requests can be neither completed nor left to the successor.
@@ -31,7 +33,7 @@ pub enum FreezeError {
     Io(#[from] io::Error),
 }
 
-/// What a frozen server knows. It refers to descriptors by their index in a list.
+/// The serializable state of a frozen server. It refers to descriptors by their index in a list.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ServerState {
     pub(crate) listener: usize,
@@ -40,7 +42,7 @@ pub struct ServerState {
 }
 
 impl ServerState {
-    /// Whether any is connected.
+    /// Whether any front end is connected.
     pub fn has_front_ends(&self) -> bool {
         !self.front_ends.is_empty()
     }
@@ -97,7 +99,8 @@ impl Freezer {
             guard.connections.iter().for_each(|(connection, _)| connection.backend.pause());
             for (connection, _) in &guard.connections {
                 connection.backend.hold(limit)?;
-                // Only a new connection helps a front end whose memory is lost.
+                // Skip a front end whose guest memory is lost, because only a new connection can
+                // map that memory again.
                 if connection.backend.check_memory().is_ok() {
                     front_ends.push(connection.state(&mut files)?);
                 }

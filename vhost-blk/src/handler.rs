@@ -153,7 +153,8 @@ impl Handler {
         region: &VhostUserMemoryRegion,
         file: File,
     ) -> Result<(Arc<GuestRegionMmap>, Mapping)> {
-        // Such a mapping could neither be replaced after a fault nor unmapped.
+        // Reject a region that ends inside a huge page, because its mapping could neither be
+        // replaced after a fault nor unmapped.
         let huge_page = huge_page_bytes(&file).map_err(Error::ReqHandlerError)?;
         if huge_page.is_some_and(|bytes| !region.memory_size.is_multiple_of(bytes)) {
             return Err(FrontEndRefusal::PartialHugePage.into());
@@ -325,7 +326,7 @@ impl VhostUserBackendReqHandlerMut for Handler {
             let record = self.inflight.as_ref().and_then(|area| area.record(index));
             self.backend.start_ring(queue, record);
         } else {
-            // The front end wants us to poll the ring.
+            // A missing kick descriptor asks us to poll the ring, which is not supported.
             self.backend.report(&FrontEndRefusal::Kick(None));
         }
         self.files[index].kick = again;
@@ -336,7 +337,8 @@ impl VhostUserBackendReqHandlerMut for Handler {
         let (index, queue) = self.queue(u32::from(index))?;
         let again = copy(file.as_ref())?;
         queue.vring.set_call(file);
-        // An interrupt may have been lost when a back end died, or sent to the old descriptor.
+        // Always send an interrupt, because one may have been lost when a back end died, or sent to
+        // the old descriptor.
         if let Err(error) = queue.vring.signal_used_queue() {
             tracing::debug!(target: "controlpath", %error, "interrupt not sent");
         }

@@ -5,9 +5,9 @@
 //! corrupt the volume if it has since been replaced, rolled back or written by another client. A
 //! guest that boots or resets has no such state and gets new in-flight memory.
 //!
-//! A guest that is restored from a file, or wakes from suspend to RAM, has caches but gets new
-//! in-flight memory too. The *change marker* covers it: a file that says that the volume has
-//! changed since the socket's last guest (`host/src/served.rs` creates it).
+//! A guest that is restored from a file, or wakes from suspend to RAM, has caches but also gets new
+//! in-flight memory. The *change marker* covers this case. It is a file whose existence says that
+//! the volume has changed since the socket's last guest ran (`host/src/served.rs` creates it).
 
 use crate::refusal::FrontEndRefusal;
 use std::path::Path;
@@ -19,10 +19,11 @@ const HALF: u64 = u32::MAX as u64;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Identity {
     /// The id of the layer that the guest uses, or 0. No other volume ever has this id, and a
-    /// rollback starts a new layer. After a move to another pool, it is still the id from before.
+    /// rollback starts a new layer. After a move to another pool, this is still the id from before
+    /// the move.
     pub layer: u64,
-    /// A random number for the attaches between which no other client wrote the volume. A guest
-    /// that was served under another one is refused. 0 skips this check.
+    /// A random number that identifies a series of attaches between which no other client wrote the
+    /// volume. A guest that was served under a different number is refused. 0 skips this check.
     pub holder: u64,
 }
 
@@ -61,8 +62,8 @@ impl Identity {
     }
 }
 
-/// Whether a guest may be served. While the change marker exists, only a guest that `boots` may,
-/// and it removes the marker.
+/// Checks whether a guest may be served. While the change marker exists, only a guest that `boots`
+/// is admitted, which removes the marker.
 pub(crate) fn admit(marker: &Path, boots: bool) -> Result<(), FrontEndRefusal> {
     let unusable = |source| FrontEndRefusal::Marker { path: marker.to_owned(), source };
     match marker.try_exists().map_err(unusable)? {

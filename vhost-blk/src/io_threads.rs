@@ -1,8 +1,8 @@
 //! The threads that serve the virtqueues of all devices in this process (ADR 0028).
 //!
-//! They start with the first front end and never end. Each has one runtime and one set of
-//! connections to chunkservers. Invariants: a task stays on its thread; a task that panics ends
-//! alone. **A task must not block**, because other guests wait meanwhile.
+//! The threads start with the first front end and never exit. Each has one runtime and one set of
+//! connections to chunkservers. Invariants: a task stays on its thread, and a panic ends only that
+//! task. **A task must not block**, because that would stall other guests.
 
 use futures_util::future::LocalBoxFuture;
 use ogee_common::limits::VHOST_IO_THREADS_MAX;
@@ -20,7 +20,8 @@ static THREADS: Mutex<Vec<Handle>> = Mutex::new(Vec::new());
 pub(crate) struct IoThreads(Vec<Handle>);
 
 impl IoThreads {
-    /// Each device begins with another thread, because many guests use only their first queue.
+    /// Returns the threads for a new device, starting them if necessary. Each device's list begins
+    /// with a different thread, because many guests use only their first queue.
     pub(crate) fn for_device() -> io::Result<Self> {
         let cpus = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         let mut threads = THREADS.lock();
@@ -31,7 +32,7 @@ impl IoThreads {
         Ok(Self(threads.clone()))
     }
 
-    /// Makes a future on the thread of queue `index`, and runs it there.
+    /// Calls `make` on the thread of queue `index`, and runs the resulting future there.
     pub(crate) fn spawn(
         &self,
         index: usize,

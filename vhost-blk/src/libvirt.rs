@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 /// The element that lets the daemon map the domain's memory. The disk requires it.
 pub const LIBVIRT_MEMORY_BACKING: &str =
     "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n";
-/// How long QEMU holds a guest's IO back while an NBD server is away.
+/// How long QEMU pauses a guest's IO while it tries to reconnect to an NBD server.
 pub const LIBVIRT_NBD_RECONNECT_SECONDS: u32 = 86_400;
 /// PCI Express ports per domain: one for the disk, one for the balloon, the rest for hot-plugging.
 const ROOT_PORTS: usize = 8;
@@ -54,7 +54,7 @@ pub struct LibvirtDisk {
     nbd: Option<NbdSettings>,
 }
 
-/// What QEMU does not take from an NBD server.
+/// Disk properties that must be in the XML because QEMU does not take them from the NBD server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct NbdSettings {
     read_only: bool,

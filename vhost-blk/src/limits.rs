@@ -15,8 +15,8 @@ pub(crate) const VHOST_MEMORY_REGIONS_MAX: usize = 509;
 /// Descriptors per request. Like QEMU's own devices, we refuse longer chains and tell drivers to
 /// stay below the limit.
 pub(crate) const VHOST_CHAIN_DESCRIPTORS_MAX: usize = 1024;
-/// Bytes in flight of one virtqueue's reads, and again of its writes, before further ones wait; one
-/// request may exceed it.
+/// Limit on the bytes in flight of one virtqueue, separately for reads and writes. Further requests
+/// wait, but the last request to start may exceed the limit.
 pub(crate) const VHOST_QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Ranges of one discard or write-zeroes request.
 pub(crate) const VHOST_ZERO_RANGES_MAX: u32 = 16;

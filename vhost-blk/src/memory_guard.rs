@@ -1,4 +1,4 @@
-//! Keeps a fault in one guest's memory from ending the process
+//! Prevents a fault in one guest's memory from killing the process
 //! (docs/internals/guest-memory.md).
 //!
 //! An access to a mapped file raises SIGBUS if the file has shrunk or has no room for the page. The
@@ -24,7 +24,8 @@ pub(crate) struct MemoryGuard {
 
 struct WatchedRegion {
     addresses: Range<usize>,
-    /// Loses its last owner before the addresses are unmapped.
+    /// Becomes dangling before the addresses are unmapped, so a live reference proves that they are
+    /// still mapped.
     mapping: Weak<MmapRegion>,
     lost: Arc<AtomicBool>,
 }
@@ -70,7 +71,8 @@ impl MemoryGuard {
         link.get_or_init(|| Box::new(Slot { region: RwLock::new(region), next: OnceLock::new() }));
     }
 
-    /// If false, all earlier accesses of this thread reached the guest's real memory.
+    /// Whether guest memory is lost. If false, all earlier accesses by this thread reached the
+    /// guest's real memory.
     pub(crate) fn is_lost(&self) -> bool {
         fence(Ordering::SeqCst);
         self.lost.load(Ordering::SeqCst)
@@ -88,7 +90,7 @@ fn install_handler() {
     assert_eq!(result, 0, "sigaction fails only for invalid arguments");
 }
 
-/// Must neither allocate nor wait.
+/// The SIGBUS handler. It must neither allocate nor block.
 extern "C" fn on_sigbus(signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
     // SAFETY: the kernel passes a fully initialized `siginfo_t`.
     let (code, address) = unsafe { ((*info).si_code, (*info).si_addr().addr()) };
@@ -109,7 +111,7 @@ fn replace_region(address: usize) -> bool {
         .filter_map(|slot| slot.region.try_read().ok())
         .find(|region| region.addresses.contains(&address) && region.is_mapped());
     let Some(region) = found else { return false };
-    // The mark comes first: other threads will see the zeros without a fault.
+    // Set the flag before mapping, because other threads will see the zeros without faulting.
     region.lost.store(true, Ordering::SeqCst);
     let start = std::ptr::without_provenance_mut(region.addresses.start);
     let access = libc::PROT_READ | libc::PROT_WRITE;
@@ -119,7 +121,7 @@ fn replace_region(address: usize) -> bool {
     unsafe { libc::mmap(start, region.addresses.len(), access, flags, -1, 0) == start }
 }
 
-/// The page size of a file in huge pages; `None` for other files.
+/// The page size of a file on hugetlbfs; `None` for other files.
 pub(crate) fn huge_page_bytes(file: &File) -> io::Result<Option<u64>> {
     let about = fstatfs(file)?;
     // The types of these numbers depend on the platform.
@@ -127,8 +129,8 @@ pub(crate) fn huge_page_bytes(file: &File) -> io::Result<Option<u64>> {
     Ok(u64::try_from(about.f_bsize).ok().filter(|_| is_huge))
 }
 
-/// Whether the front end cannot make a mapping of this file fault, so that it needs no guard. A
-/// seal is not enough for huge pages, because the host may have none left.
+/// Whether a mapping of this file can never raise SIGBUS, whatever the front end does, so that it
+/// needs no guard. A seal is not enough for huge pages, because the host may run out of them.
 pub(crate) fn cannot_fault(file: &File) -> bool {
     fcntl_get_seals(file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK))
         && matches!(huge_page_bytes(file), Ok(None))

@@ -59,11 +59,11 @@ use vmm_sys_util::event::EventConsumer;
 
 /// Requests in flight of one virtqueue, however long its ring is; further ones wait in the ring.
 const VHOST_QUEUE_REQUESTS_MAX: u16 = 1024;
-/// A request beyond this size is huge. A device runs only `VHOST_HUGE_REQUESTS_MAX` such reads at
-/// once, and as many writes.
+/// A request larger than this is *huge*. A device runs at most `VHOST_HUGE_REQUESTS_MAX` huge reads
+/// and as many huge writes at once.
 const VHOST_HUGE_REQUEST_BYTES: usize = 8 << 20;
-/// A write of up to this size starts even beyond `VHOST_QUEUE_BYTES_MAX`: 64 KiB. A whole queue
-/// of them takes that much memory once more.
+/// A write of up to this size (64 KiB) starts even if the write budget is exhausted. A full queue
+/// of such writes uses at most another `VHOST_QUEUE_BYTES_MAX`.
 const VHOST_SMALL_WRITE_BYTES: usize = VHOST_QUEUE_BYTES_MAX / VHOST_QUEUE_REQUESTS_MAX as usize;
 
 pub(crate) type Vring = VringMutex<GuestMemoryAtomic<GuestMemoryMmap>>;
@@ -140,7 +140,7 @@ impl QueueLoop<'_> {
         let mut waiting = VecDeque::new();
         let mut finished = Vec::new();
         let mut deferred = VecDeque::new();
-        // For the first deferred write, if that is huge.
+        // The pending permit of the first deferred write, if that write is huge.
         let mut permit = std::pin::pin!(MaybeDone::Gone);
         let mut payload =
             PayloadBytes { reads: self.budget.for_queue(), writes: self.budget.for_queue() };
@@ -180,7 +180,8 @@ impl QueueLoop<'_> {
             if in_flight.is_empty() && deferred.is_empty() {
                 overlaps.clear();
             }
-            // 2. Start their requests. `overlaps` orders only those that a dead daemon left.
+            // 2. Start their requests. `overlaps` orders only the requests resubmitted from a dead
+            //    daemon.
             while payload.reads.has_room() {
                 let has_room =
                     payload.writes.has_room() && !matches!(*permit, MaybeDone::Future(_));
@@ -232,8 +233,9 @@ impl QueueLoop<'_> {
                     Parsed::Unanswerable(refusal) => {
                         self.stats.count_error(RequestKind::Malformed);
                         ring = self.broken(RingError::NoStatus(refusal));
-                        // Resubmitted chains stay in the in-flight record instead. So does a
-                        // deferred one, which the driver must have changed since it was checked.
+                        // Return a new chain to the ring. A resubmitted chain stays in the
+                        // in-flight record instead. So does a deferred chain, which can only get
+                        // here if the driver changed it after it was first checked.
                         if all_resubmitted && !was_deferred {
                             self.put_back(head, &mut waiting);
                         }
@@ -331,9 +333,9 @@ impl QueueLoop<'_> {
         }
     }
 
-    /// Drives the requests in flight and collects their completions, until the phase changes or
-    /// the `permit` arrives. With a `kick`, that and a completion end the wait too. Returns whether
-    /// it had to sleep.
+    /// Polls the requests in flight and collects their completions, until the phase changes or the
+    /// `permit` arrives. If `kick` is given, a kick or a completion also ends the wait. Returns
+    /// whether it had to sleep.
     async fn wait<'a>(
         &'a self,
         kick: Option<&AsyncFd<EventConsumer>>,
@@ -376,7 +378,8 @@ impl QueueLoop<'_> {
         taken.unwrap_or_else(|error| self.broken(error))
     }
 
-    /// Whether guest memory is lost. If so, the next turn begins to discard the requests.
+    /// Whether guest memory is lost. If so, closes the queue, so that the next turn discards its
+    /// requests.
     fn close_if_memory_lost(&self) -> bool {
         let is_lost = self.memory_guard.is_lost();
         if is_lost {
@@ -549,7 +552,7 @@ pub(crate) fn started_kick(vring: &Vring) -> std::io::Result<Option<EventConsume
     }
 }
 
-/// Watches the edges of a kick.
+/// Registers a kick eventfd for edge-triggered notifications.
 #[expect(
     deprecated,
     reason = "the successor wants `AsFd`, which `EventConsumer` lacks; it owns its descriptor, so the call is sound"

@@ -45,7 +45,8 @@ impl QueueMailbox {
                     return true;
                 }
             }
-            // A command that came since the check has left a permit.
+            // No wake-up is lost: a command sent after the check has stored a permit in the
+            // `Notify`.
             self.changed.notified().await;
         }
     }

@@ -1,8 +1,8 @@
-//! Why a front end is not served, and the way out.
+//! The reasons why a front end is not served, and their remedies.
 //!
 //! Invariants: every refusal goes through [`Refusals::report`], which logs it and keeps it for
-//! `ogee volume attached`. It stays there until a device starts anew and is served, also across
-//! reconnects. No front end can make it log more than [`WARNINGS_MAX`] lines per [`QUIET_PERIOD`].
+//! `ogee volume attached`. The refusal is kept, even across reconnects, until a device starts again
+//! and is served. No front end can cause more than [`WARNINGS_MAX`] log lines per [`QUIET_PERIOD`].
 
 use crate::dirty_log::LogError;
 use crate::identity::IdentityMismatch;
@@ -19,10 +19,11 @@ use vhost::vhost_user::message::FrontendReq;
 
 /// The same warning is not repeated within this time.
 const QUIET_PERIOD: Duration = Duration::from_secs(600);
-/// Different warnings per socket within that time.
+/// Maximum number of distinct warnings per socket within `QUIET_PERIOD`.
 const WARNINGS_MAX: usize = 8;
 
-/// A reset is not enough: to us it looks the same as waking from suspend to RAM.
+/// The last step of every remedy. Resetting the guest is not enough, because the back end cannot
+/// distinguish a reset from waking from suspend to RAM.
 const BOOT_AGAIN: &str = "stop the virtual machine and boot it again";
 
 /// Why a front end, or a part of its IO, is not served.
@@ -97,7 +98,7 @@ impl FrontEndRefusal {
         })
     }
 
-    /// What to do before the guest boots again.
+    /// What the user must do before booting the guest again, if anything.
     fn remedy(&self) -> Option<&'static str> {
         Some(match self {
             Self::Unshared | Self::Ring(RingError::NoStatus(_)) | Self::MemoryMap(_) => {
@@ -130,7 +131,7 @@ impl FrontEndRefusal {
         })
     }
 
-    /// The reason, its causes and the way out, in one line.
+    /// Formats the reason, its causes and the remedy as one line.
     fn line(&self) -> String {
         let causes = std::iter::successors(Some(self as &dyn error::Error), |&e| e.source());
         let reason = causes.map(ToString::to_string).collect::<Vec<_>>().join(": ");
@@ -177,12 +178,14 @@ impl Refusals {
         }
     }
 
-    /// A front end starts its first ring: it is new, has reconnected, or its guest was reset.
+    /// Records that a front end starts its first ring, because it is new, has reconnected, or its
+    /// guest was reset.
     pub(crate) fn device_starts(&self) {
         self.0.lock().has_restarted = true;
     }
 
-    /// A ring is served. That does not clear the refusal of another ring of the same device.
+    /// Records that a ring is served. This clears the last refusal only if the device has restarted
+    /// since, because the refusal may concern another of its rings.
     pub(crate) fn ring_is_served(&self) {
         let mut state = self.0.lock();
         if state.has_restarted {

@@ -52,9 +52,9 @@ impl FinishedRequest {
         }
     }
 
-    /// Writes data and status into guest memory and marks the pages in the dirty log, if there is
-    /// one; returns the bytes to report in the used ring (virtio 1.2, 2.7.8.2). After `None`, the
-    /// status is not written, and the chain must stay out of the used ring.
+    /// Writes data and status into guest memory, and marks the pages in the dirty log if there is
+    /// one. Returns the length to report in the used ring (virtio 1.2, 2.7.8.2). Returns `None` if
+    /// the status could not be written; the chain must then stay out of the used ring.
     pub(crate) fn write_reply(&self, log: Option<&QueueLog>) -> Option<u32> {
         let Self { reply, status, data, .. } = self;
         let memory = self.memory.as_ref();

@@ -420,7 +420,8 @@ fn byte_offset(sector: u64, len: u64) -> Result<u64, RequestRefusal> {
     offset.ok_or(RequestRefusal::Sectors { sector, count: len / size })
 }
 
-/// Callers only pass offsets inside fixed-size records, here and in `le_u64`.
+/// Reads a little-endian number. Here and in `le_u64`, callers only pass offsets inside fixed-size
+/// records.
 fn le_u32(raw: &[u8], at: usize) -> u32 {
     raw.get(at..at + 4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_le_bytes)
 }

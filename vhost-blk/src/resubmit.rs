@@ -23,8 +23,9 @@ use vm_memory::{
 
 /// Bytes of the page that holds the private available ring.
 const PAGE_BYTES: u64 = 4096;
-/// Above every physical address. Right behind the shared memory, the guest may have memory that is
-/// not shared, and a request for that must fail.
+/// Address of the private ring, above every real guest-physical address. It cannot directly follow
+/// the shared memory, because the guest may have unshared memory there, and a request that points
+/// to such memory must fail.
 const PRIVATE_RING_AT: GuestAddress = GuestAddress(1 << 63);
 /// Offset of the first entry in an available ring.
 const ENTRIES_AT: u64 = 4;
@@ -120,7 +121,8 @@ impl Overlaps {
         self.running.clear();
     }
 
-    /// The next chain to start: resubmitted ones come first, and may hold up all others.
+    /// Returns the next chain to start. Resubmitted chains come first, and one that overlaps a
+    /// running request blocks all later chains.
     pub(crate) fn next(
         &mut self,
         again: &mut VecDeque<TakenChain>,

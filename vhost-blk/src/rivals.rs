@@ -1,12 +1,14 @@
-//! The processes that a writable socket has turned away, because another one was connected.
+//! Remembers the hypervisor processes that a writable socket has turned away because another one
+//! was connected.
 //!
-//! A hypervisor whose guest runs tries to reconnect for ever. Invariant: once another guest has
-//! used the disk, such a process does not get it just because the socket becomes free.
+//! A hypervisor with a running guest tries to reconnect forever. Invariant: once another guest has
+//! used the disk, such a process does not get the disk just because the socket becomes free.
 
 use crate::refusal::FrontEndRefusal;
 use serde::{Deserialize, Serialize};
 
-/// Further ones replace the process that has been silent for longest.
+/// Number of rejected processes remembered. Beyond it, the one that tried least recently is
+/// forgotten.
 const RIVALS_MAX: usize = 64;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -14,12 +16,12 @@ pub(crate) struct Rivals {
     turned_away: Vec<u32>,
     /// The process whose rings ran last.
     served: Option<u32>,
-    /// What to show, until the connected front end leaves.
+    /// The message about the last rejection, shown until the connected front end leaves.
     pub(crate) notice: Option<String>,
 }
 
 impl Rivals {
-    /// Logs one line for each process.
+    /// Records that `pid` was rejected because `holder` uses the disk. Logs only once per process.
     pub(crate) fn turn_away(&mut self, pid: u32, holder: u32) {
         let notice = format!(
             "a second hypervisor (process {pid}) was turned away, because process {holder} uses \
@@ -34,8 +36,9 @@ impl Rivals {
         self.turned_away.truncate(RIVALS_MAX);
     }
 
-    /// Decides whether the rings of `pid` may run. A hypervisor creates the device only when
-    /// somebody starts it or plugs the disk in.
+    /// Decides whether the rings of `pid` may run. A process that was turned away is admitted after
+    /// another guest only if it `created_device`, which happens only when a user starts the
+    /// hypervisor or hot-plugs the disk.
     pub(crate) fn admit(&mut self, pid: u32, created_device: bool) -> Result<(), FrontEndRefusal> {
         let follows_another = self.served.is_some_and(|served| served != pid);
         if follows_another && !created_device && self.turned_away.contains(&pid) {

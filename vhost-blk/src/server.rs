@@ -44,12 +44,13 @@ pub const NUM_QUEUES_DEFAULT: u16 = 8;
 pub const QUEUE_SIZE_DEFAULT: u16 = 128;
 /// How long to wait at a time for loops that have given up their requests.
 const GONE_POLL: Duration = Duration::from_millis(50);
-/// Time for one of two connections to a writable socket to close, before the newer one is turned
-/// away. Either may be a probe, and the older one may belong to a hypervisor that is quitting.
+/// How long to wait for one of two connections to a writable socket to close before the newer one
+/// is turned away. Either may be a probe, and the older one may belong to a hypervisor that is
+/// quitting.
 const RIVAL_GRACE: Duration = Duration::from_millis(250);
 /// Pause after a failed accept (no descriptors left).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Connections to a read-only socket, and those of one process among them.
+/// Maximum number of connections to a read-only socket: in total, and (below) per process.
 const READERS_MAX: usize = 1024;
 const PROCESS_READERS_MAX: usize = 32;
 
@@ -177,13 +178,15 @@ impl VhostBlkSocket {
         Ok(Self { config, origin: SocketOrigin::Reserved(socket) })
     }
 
-    /// The socket and the front ends of a [`crate::Frozen`] server that will never thaw.
+    /// Takes over the socket and the front ends of a [`crate::Frozen`] server, which must never
+    /// thaw.
     pub fn inherit(config: VhostBlkConfig, state: ServerState, files: Vec<OwnedFd>) -> Self {
         Self { config, origin: SocketOrigin::Inherited(state, Files(files)) }
     }
 }
 
-/// Who is connected. Its lock is held to accept a front end, to stop, and during a freeze.
+/// The listener and the connected front ends. Its lock is held while accepting a front end, while
+/// stopping, and during a freeze.
 pub(crate) struct Entrance {
     pub(crate) listener: Weak<UnixListener>,
     front_ends: Vec<FrontEnd>,
@@ -191,7 +194,7 @@ pub(crate) struct Entrance {
 
 struct FrontEnd {
     connection: Weak<Connection>,
-    /// Disconnects when its requests and its thread have ended.
+    /// This channel disconnects when the front end's requests and thread have ended.
     ended: Receiver<()>,
 }
 
@@ -204,7 +207,8 @@ impl Entrance {
 /// A bound socket and the device behind it.
 pub struct VhostBlkServer {
     service: Service,
-    /// Nobody may freeze the server before it has resumed the inherited front ends.
+    /// Held from the start, so that the server cannot be frozen before it has resumed the inherited
+    /// front ends.
     entrance: OwnedMutexGuard<Entrance>,
     inherited: Vec<FrontEndState>,
     files: Files,
@@ -221,7 +225,8 @@ struct Service {
     _socket: Option<BoundSocket>,
 }
 
-/// The name of the threads that serve only one disk. A panic there ends its connection or server.
+/// The name of the threads that serve a single disk. A panic in such a thread ends only its
+/// connection or server.
 pub const DISK_THREAD_NAME: &str = "vhost-blk";
 
 impl VhostBlkServer {
@@ -259,7 +264,8 @@ impl VhostBlkServer {
                 inherited = state.front_ends;
                 files = passed;
                 let listener = files.get(state.listener).map_err(io::Error::other);
-                // The guests continue even if somebody has removed the socket's file.
+                // Ignore a failure to adopt the socket's file, so that the guests continue even if
+                // the file was removed.
                 (
                     BoundSocket::adopt(&config.socket).ok(),
                     listener.map_err(io_error("inherit socket"))?,
@@ -271,7 +277,8 @@ impl VhostBlkServer {
         let entrance = Entrance { listener: Arc::downgrade(&listener), front_ends: vec![] };
         let entrance = Arc::new(Mutex::new(entrance));
         let locked = Arc::clone(&entrance).try_lock_owned().expect("the lock is new");
-        // The socket must not look unused until the server runs.
+        // Count inherited connections now, so that the socket does not look unused before the
+        // server runs.
         inherited.iter().for_each(|_| stats.count_connection());
         let device = AnyDevice::new(device);
         let service = Service { device, config, listener, entrance, stats, stop, _socket: socket };
@@ -283,7 +290,7 @@ impl VhostBlkServer {
         Arc::clone(&self.service.stats)
     }
 
-    /// Freezes the server while it runs.
+    /// Returns a handle that can freeze the running server.
     pub fn freezer(&self) -> Freezer {
         Freezer { entrance: Arc::clone(&self.service.entrance), stats: self.stats() }
     }
@@ -312,8 +319,10 @@ impl VhostBlkServer {
 }
 
 impl Entrance {
-    /// Each connection takes a thread and descriptors from all guests of the host. Processes of
-    /// other pid namespaces have the pid 0, and cannot be told apart.
+    /// Whether a read-only socket may accept another connection from `pid`. Connections are limited
+    /// because each uses a thread and descriptors that all guests of the host share. The
+    /// per-process limit does not apply to other pid namespaces, whose processes all appear as
+    /// pid 0.
     fn has_room_for_reader(&self, pid: u32) -> bool {
         let open = self.front_ends.iter().filter_map(|it| it.connection.upgrade());
         let pids: Vec<u32> = open.map(|connection| connection.backend.pid).collect();
@@ -368,7 +377,9 @@ impl Service {
         }
     }
 
-    /// Waits for the end of a writable device's front end, if that is leaving. False if it stays.
+    /// Decides whether `newcomer` may use a writable device. If the current front end is leaving,
+    /// waits until it has ended. Returns false if it stays, or if the device is reserved for
+    /// another process.
     fn make_room(&self, entrance: &Entrance, newcomer: &UnixStream) -> bool {
         if let Some(&owner) = self.config.reserved_for.get()
             && owner != peer_pid(newcomer)
@@ -392,7 +403,8 @@ impl Service {
                 }
                 return false;
             }
-            // It may have died while it waited for a ring to stop.
+            // Abandon the requests after the drain timeout. The front end may have died while its
+            // protocol thread was waiting, without a timeout, for a ring to stop.
             if front_end.ended.recv_timeout(self.config.drain_timeout)
                 == Err(RecvTimeoutError::Timeout)
             {
@@ -449,11 +461,13 @@ impl Service {
         Ok(front_end)
     }
 
-    /// Runs a connection, and then waits for its requests, but only for the drain timeout. On a
-    /// full pool they would keep the volume in use, so that nobody could delete it.
+    /// Runs a connection, and then waits up to the drain timeout for its requests. The wait is
+    /// bounded because requests stuck on a full pool would keep the volume in use, so that it could
+    /// not be deleted.
     fn serve(&self, connection: &Connection, requests: Requests) {
         let backend = &connection.backend;
-        // A refused front end may reconnect many times a second.
+        // Do not log the connections of a refused front end, which may reconnect many times a
+        // second.
         if self.stats.refusal().is_none() {
             tracing::info!(target: "controlpath", socket = %self.config.socket.display(),
                 "front end connected");
@@ -461,7 +475,7 @@ impl Service {
         let channel = Arc::clone(&connection.channel);
         let resizes = ResizeWatch::start(&backend.threads, &self.device, channel);
         match connection.converse(requests) {
-            // A stop makes the message in progress fail.
+            // Ignore errors during a stop, which makes the message in progress fail.
             Some(refusal) if !self.stop.is_stopped() => self.stats.refusals.report(&refusal),
             _ => tracing::info!(target: "controlpath", "front end disconnected"),
         }
@@ -474,18 +488,18 @@ impl Service {
     }
 }
 
-/// 0 if the peer's pid namespace is not visible.
+/// The peer's process id, or 0 if its pid namespace is not visible.
 fn peer_pid(stream: &UnixStream) -> u32 {
     getsockopt(stream, PeerCredentials).map_or(0, |peer| peer.pid().cast_unsigned())
 }
 
-/// A killed process frees its memory before it closes its sockets. With a large guest that takes
-/// seconds, during which its command line is empty.
+/// Whether a process is exiting, which shows as an empty command line. A killed process frees its
+/// memory before it closes its sockets, and with a large guest that takes seconds.
 fn is_exiting(pid: u32) -> bool {
     std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.is_empty())
 }
 
-/// Whether one of the peers hangs up within `limit`. Unread messages do not hide that.
+/// Whether any of the peers hangs up within `limit`. This works even if unread messages remain.
 fn any_closes(streams: &[&UnixStream], limit: Duration) -> bool {
     let mut events: Vec<_> = streams.iter().map(|s| PollFd::new(s, PollFlags::RDHUP)).collect();
     let limit = Timespec::try_from(limit).ok();

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 
-/// Front ends that wait for [`VhostBlkStats::next_front_ends`]. Older ones are forgotten.
+/// Number of pids kept for [`VhostBlkStats::next_front_ends`]. Older ones are forgotten.
 const UNSEEN_PIDS_MAX: usize = 1024;
 
 /// The request types that are counted separately.
@@ -91,12 +91,12 @@ pub struct VhostBlkStats {
 }
 
 impl VhostBlkStats {
-    /// Why a front end was last refused, and the way out. `None` once a front end is served again.
+    /// Why a front end was last refused, and the remedy. `None` once a front end is served again.
     pub fn refusal(&self) -> Option<String> {
         self.refusals.last()
     }
 
-    /// Says that a second front end was turned away, until the first one leaves.
+    /// A message if a second front end was turned away. It is cleared when the first one leaves.
     pub fn turned_away(&self) -> Option<String> {
         self.rivals.lock().notice.clone()
     }
@@ -136,7 +136,8 @@ impl VhostBlkStats {
         self.connections_open() > 0
     }
 
-    /// The number of such front ends.
+    /// The number of front ends that are connected, or have disconnected with requests still in
+    /// flight.
     pub fn connections_open(&self) -> u64 {
         self.connected.load(Ordering::Relaxed)
     }

@@ -13,10 +13,14 @@
 //!
 //! Serving turns to Waiting when the server exits by itself, after a failed system call or a panic.
 //! After an upgrade, inherited clients wait for the attach, or get errors if their volume is lost.
-//! Invariants: volumes do not affect each other, as their tasks share only the cluster connection
-//! and the state file; a volume is stolen only on the first attempt, and only on request; a
-//! restart only resumes (`holder.rs`); a daemon that stops under a guest does not detach; waiters
-//! learn that the task ended, even if it panics.
+//!
+//! Invariants:
+//! - Volumes do not affect each other, because their tasks share only the cluster connection and
+//!   the state file.
+//! - A volume is stolen only on the first attempt, and only on request. A restart only resumes the
+//!   existing holder (`holder.rs`).
+//! - A daemon that stops while a guest uses a volume does not detach the volume.
+//! - Waiters learn that the task has ended, even if it panics.
 
 use super::guests::Guest;
 use super::holder::{Holder, OpenRequest};
@@ -50,7 +54,8 @@ use tokio::sync::{oneshot, watch};
 const VHOST_REATTACH_PAUSE: Duration = Duration::from_secs(1);
 /// How long the metrics may show a volume's old name.
 const RENAME_POLL_INTERVAL: Duration = Duration::from_secs(60);
-/// QEMU connects as soon as it has started, and reconnects every second.
+/// How long a running QEMU may stay unconnected before this is reported. QEMU connects as soon as
+/// it has started, and reconnects every second.
 const QEMU_CONNECT_LIMIT: Duration = Duration::from_secs(15);
 
 const WAITS_FOR_SOURCE: &str = "a guest has started here and the volume is not attached; its IO \
@@ -80,7 +85,7 @@ pub(super) enum ResumeWhen {
 pub(crate) enum AttachmentEnd {
     /// The volume was detached.
     Released,
-    /// This daemon detached nothing. The volume is left as it is, for the next one.
+    /// This daemon did not detach the volume. Any attach is left in place for the next daemon.
     Held,
     /// The volume may still be attached.
     Failed(ControlRefusal),
@@ -97,7 +102,7 @@ enum AttachmentView {
     Waiting {
         reason: String,
     },
-    /// Inherited clients get errors.
+    /// The volume cannot be attached any more, and clients inherited in an upgrade get IO errors.
     Lost {
         stats: SocketStats,
         reason: String,
@@ -111,16 +116,18 @@ pub(crate) struct Attachment {
     pub(crate) spec: Spec,
     /// The volume's name at the last MDS lookup.
     name: Mutex<VolumeRef>,
-    /// Set while the MDS may have something for it.
+    /// Set while the MDS may have an attach or a migration recorded for this attachment.
     holder: Mutex<Option<Holder>>,
-    /// The VMs that it is for.
+    /// The VMs that the volume is attached for.
     guests: Mutex<Vec<Guest>>,
-    /// A QEMU of theirs that runs, but does not connect, and since when.
+    /// The pid of such a VM's QEMU that runs but has not connected, and when that was first
+    /// noticed.
     absentee: Mutex<Option<(u32, Instant)>>,
-    /// When a VM was last known to need it.
+    /// When a VM was last known to need the volume.
     pub(super) last_needed: Mutex<Instant>,
     users: Arc<SocketUsers>,
-    /// For an upgrade. It gets another holder only under a permit of [`DaemonContext::attaches`].
+    /// What an upgrade needs to pass on the socket. A new value is set only under a permit of
+    /// [`DaemonContext::attaches`], so an upgrade that holds all permits sees no new server.
     socket: Mutex<Option<(DiskFacts, SocketHolder)>>,
     view: Mutex<AttachmentView>,
     end: watch::Sender<Option<ResumeWhen>>,
@@ -141,7 +148,7 @@ impl Drop for EndGuard<'_> {
 }
 
 impl Attachment {
-    /// Creates an attachment without starting its task. `users` replace the saved ones.
+    /// Creates an attachment without starting its task. `users` is used instead of `saved.users`.
     pub(super) fn new(
         saved: SavedAttachment,
         users: Arc<SocketUsers>,
@@ -187,20 +194,21 @@ impl Attachment {
         self.guests.lock().clone()
     }
 
-    /// Changes the VMs that it is for, and thereby the processes that may connect.
+    /// Changes the VMs that the volume is attached for, and thereby the processes that may connect.
     pub(super) fn change_guests(&self, change: impl FnOnce(&mut Vec<Guest>)) {
         let mut guests = self.guests.lock();
         change(&mut guests);
         self.users.invite(guests.clone());
     }
 
-    /// Lets any process with the permission connect, until the next change of its VMs.
+    /// Lets any process with permission for the socket connect, until the list of VMs next changes.
     pub(super) fn admit_tools(&self) {
         self.users.invite(vec![]);
     }
 
-    /// Explains that QEMU has been running for a while without ever having reached this server. A
-    /// vhost-user front end retries forever and silently, so nothing else would show that.
+    /// Returns a notice if QEMU has been running for a while without ever connecting to this
+    /// server. A vhost-user front end retries silently and forever, so nothing else would reveal
+    /// the problem.
     fn absence_notice(&self, stats: &SocketStats) -> Option<String> {
         let is_unused =
             stats.vhost_user().is_some_and(|it| it.connections() == 0 && !it.is_connected());
@@ -225,7 +233,8 @@ impl Attachment {
         stats.refusal().or_else(waits).or_else(|| self.absence_notice(stats))
     }
 
-    /// Has the cluster's status show what `ogee volume attached` lists as refused. Never returns.
+    /// Reports to the MDS whenever `ogee volume attached` would list the guest as refused, so that
+    /// the cluster's status shows it too. Never returns.
     async fn report_refusals(
         &self,
         context: &DaemonContext,
@@ -246,12 +255,12 @@ impl Attachment {
         }
     }
 
-    /// The pid of a running VM that it is for, if that is known.
+    /// The pid of a running QEMU that the volume is attached for, if one is known.
     fn qemu(&self) -> Option<u32> {
         self.guests().iter().find_map(Guest::pid)
     }
 
-    /// Those of its server, while that runs.
+    /// The statistics of the socket's server, while that is running.
     pub(super) fn stats(&self) -> Option<SocketStats> {
         match &*self.view.lock() {
             AttachmentView::Serving { stats, .. } | AttachmentView::Lost { stats, .. } => {
@@ -286,7 +295,8 @@ impl Attachment {
     pub(super) fn is_connected(&self) -> bool {
         match self.stats() {
             Some(SocketStats::VhostUser(stats)) if stats.connections() > 0 => stats.is_connected(),
-            // The stamp keeps any other hypervisor from whatever the socket serves next.
+            // Other vhost-user hypervisors need not count: the identity stamp stops them from
+            // resuming on whatever the socket serves next.
             None if self.spec.protocol == Protocol::VhostUser => {
                 self.inherited().is_some_and(|(_, has_clients)| has_clients)
                     || self.qemu().is_some()
@@ -312,7 +322,7 @@ impl Attachment {
         self.socket.lock().clone()
     }
 
-    /// Takes the last daemon's socket. Call this before the task starts.
+    /// Takes over the previous daemon's socket. Call this before the task starts.
     pub(super) fn inherit(&self, socket: Option<(DiskFacts, FrozenSocket)>) {
         *self.socket.lock() =
             socket.map(|(facts, it)| (facts, SocketHolder::Inherited(Arc::new(it))));
@@ -456,7 +466,8 @@ impl Attachment {
         has_clients: bool,
     ) -> Result<ServedVolume> {
         let disk = self.attach(context, None).await?;
-        // An NBD server checks this for each client.
+        // Only vhost-user is checked here, because an NBD server checks the generation for each
+        // client.
         if has_clients
             && self.spec.protocol == Protocol::VhostUser
             && disk.generation() != old.generation
@@ -468,7 +479,7 @@ impl Attachment {
         Ok(ServedVolume { server: self.resume_server(context, disk.clone(), facts).await?, disk })
     }
 
-    /// Lets the IO of inherited clients fail, if they will never get their volume back.
+    /// Serves IO errors to inherited clients if they will never get their volume back.
     async fn resume_if_lost(&self, context: &DaemonContext, is_final: bool) -> Option<DiskServer> {
         let (facts, _) = self.inherited()?;
         if !is_final && !facts.is_fenced {
@@ -477,7 +488,7 @@ impl Attachment {
         self.resume_server(context, facts.lost_disk(), facts).await.ok()
     }
 
-    /// Serves the inherited socket. After a failure its clients must reconnect.
+    /// Starts a server on the inherited socket. If this fails, the socket's clients must reconnect.
     async fn resume_server(
         &self,
         context: &DaemonContext,
@@ -506,8 +517,9 @@ impl Attachment {
         Ok(server)
     }
 
-    /// Saves the result of an attach. Inherited guests do not wait for that: their holder is saved
-    /// already, and `note_changes` saves the rest.
+    /// Saves the result of an attach to the state file. This is skipped for an inherited socket, so
+    /// that its guests do not wait: their holder is already saved, and `note_changes` saves the
+    /// rest.
     async fn save_attach(&self, context: &DaemonContext) {
         if self.inherited().is_none() {
             context.store.save_or_warn().await;
@@ -562,7 +574,8 @@ impl Attachment {
         Ok(all)
     }
 
-    /// Resumes the holder. Only a `request` begins a new one.
+    /// Attaches the volume. An existing holder is resumed; a new holder is created only if there is
+    /// a `request`.
     fn attach<'a>(
         &'a self,
         context: &'a DaemonContext,
@@ -579,7 +592,9 @@ impl Attachment {
                 if let Some(disk) = holder.resume(&context.cluster, &self.spec, &name).await? {
                     return self.note_grant(context, holder, &disk, false).await.map(|()| disk);
                 }
-                // An NBD client has no stamp, so it would continue with its old caches.
+                // The holder has lost the volume. Refuse to attach anew while an NBD client may
+                // return, because NBD has no identity stamp and the client would continue with
+                // stale caches.
                 let was_granted = holder.boot.is_some();
                 if was_granted
                     && self.spec.protocol == Protocol::Nbd
@@ -590,7 +605,8 @@ impl Attachment {
             }
             let request = request.ok_or(HostError::ChangedSinceServed { name })?;
             let begun = self.begin(context, request).await;
-            // Without an MDS, the holder stays in the state file.
+            // Release the new holder after a failure. If the MDS is unavailable, the holder stays
+            // in the state file instead, because the attach may have been granted.
             if begun.as_ref().is_err_and(|error| error.kind() != ErrorKind::Unavailable)
                 && self.release(context).await.is_ok()
             {
@@ -608,8 +624,8 @@ impl Attachment {
         self.note_grant(context, holder, &disk, request.boot.is_some()).await.map(|()| disk)
     }
 
-    /// Decides which guests may continue, before anything is served. `is_checked` says that the MDS
-    /// has compared the guest's boot epoch.
+    /// Records a new attach and decides which guests may continue on it. Call this before anything
+    /// is served. `is_checked` says that the MDS has verified the guest's boot epoch.
     async fn note_grant(
         &self,
         context: &DaemonContext,
@@ -619,7 +635,8 @@ impl Attachment {
     ) -> Result<()> {
         let info = disk.first_attach().attach_info();
         match context.served_record(&self.spec).filter(|_| holder.epoch.0 == 0) {
-            // The guest does not know the volume from an earlier stay here.
+            // The socket's record does not apply, because the guest's caches are not from an
+            // earlier run on this socket.
             Some(record) if is_checked || holder.incoming => record.forget()?,
             Some(record) if self.spec.protocol == Protocol::VhostUser => {
                 let last = record.mark_if_outdated(VolumeVersion::before_open(info))?;
@@ -634,11 +651,13 @@ impl Attachment {
         Ok(())
     }
 
-    /// Notes an attach for writing. A full disk must not keep a running guest from its volume.
+    /// Records an attach for writing in the holder and in the socket's record. A failure to write
+    /// the record is only logged, because a full disk must not cost a running guest its volume.
     fn note_attach(&self, context: &DaemonContext, info: &AttachInfo) {
         let Some(mut holder) = self.holder().filter(|it| it.epoch < info.epoch) else { return };
         holder.epoch = info.epoch;
-        // After a recovery of the metadata, the MDS may not know it.
+        // Ignore an invalid boot epoch. After a metadata recovery, the MDS may not know the real
+        // one.
         if info.boot <= info.epoch {
             holder.boot = Some(info.boot);
         }
@@ -655,7 +674,8 @@ impl Attachment {
         leftover.release(&context.cluster).await
     }
 
-    /// The MDS has confirmed that the holder has nothing.
+    /// Forgets the holder. Call this once the MDS has confirmed that the holder has no attach or
+    /// migration.
     pub(crate) async fn forget_holder(&self, context: &DaemonContext) {
         *self.holder.lock() = None;
         context.store.save_or_warn().await;
@@ -671,7 +691,8 @@ impl Attachment {
         HostError::GuestMustStop { why: Box::new(error), socket: self.spec.socket.clone(), control }
     }
 
-    /// Notes that a server has the disk. From now on a destination may take over.
+    /// Records that a server is serving the disk. From now on, a migration's destination may take
+    /// over the volume.
     pub(crate) fn is_served(&self, disk: &GuestDisk, stats: SocketStats) {
         *self.view.lock() = AttachmentView::Serving {
             disk: Box::new(disk.clone()),
@@ -717,7 +738,8 @@ impl Attachment {
             let why = "its server stopped unexpectedly";
             return Err(ControlRefusal::new(ErrorKind::Failure, why));
         }
-        // The next daemon continues with a migration, unless only a command line asks for it.
+        // Keep an incoming migration for the next daemon to continue, unless this is a
+        // single-volume daemon configured by its command line.
         let awaits_guest = context.single().is_none() && disk.attached().is_none();
         let is_needed = was_used || awaits_guest || !self.guests().iter().all(Guest::is_gone);
         let ended = self.close(context, &disk, is_needed && until != Some(ResumeWhen::Asked)).await;
@@ -725,8 +747,8 @@ impl Attachment {
         Ok(served.map_or_else(AttachmentEnd::Failed, |()| ended))
     }
 
-    /// Ends the use of a disk whose server has stopped. With `holds` the MDS is not told, so that
-    /// the next daemon can resume.
+    /// Ends the use of a disk whose server has stopped. If `holds` is true, the volume stays
+    /// attached at the MDS, so that the next daemon can resume it.
     pub(crate) async fn close(
         &self,
         context: &DaemonContext,
@@ -740,7 +762,8 @@ impl Attachment {
                 return AttachmentEnd::Held;
             }
             Some(volume) if !volume.is_fenced() => close_volume(&volume).await,
-            // A late request of the holder itself may be what has fenced it.
+            // Release the holder even if the attach is fenced, because a delayed request of the
+            // same holder may be what fenced it.
             _ => {
                 disk.leave();
                 self.release(context).await
@@ -750,7 +773,8 @@ impl Attachment {
         closed.map_or_else(|e| AttachmentEnd::Failed(e.into()), |()| AttachmentEnd::Released)
     }
 
-    /// Records who connects or is refused, a new name, and the attach that ends an incoming disk.
+    /// Keeps the state file and the reports up to date with connecting and refused processes,
+    /// renames, and the attach that ends an incoming migration. Never returns.
     pub(crate) async fn note_changes(
         &self,
         context: &DaemonContext,
@@ -776,7 +800,7 @@ impl Attachment {
         let renames = async {
             loop {
                 tokio::time::sleep(RENAME_POLL_INTERVAL).await;
-                // The old name will do meanwhile.
+                // Ignore a failure: the old name stays in use until the next poll.
                 let _ = self.find(context).await;
             }
         };
@@ -864,6 +888,6 @@ async fn serve_until_unused(server: DiskServer, end: &mut watch::Receiver<Option
     while tokio::time::timeout(VHOST_REATTACH_PAUSE, end.wait_for(Option::is_some)).await.is_err()
         && server.stats().connections_open() > 0
     {}
-    // Its clients have nothing to lose.
+    // Ignore the result, because all IO of a lost disk fails anyway.
     drop(server.end().await);
 }

@@ -42,9 +42,10 @@ pub(super) struct ControlSocket {
     /// Connections that have no task yet.
     unserved: Vec<UnixStream>,
     tasks: JoinSet<()>,
-    /// A duplicate of each task's connection.
+    /// A duplicate of each task's connection, to pass on in an upgrade.
     served: Vec<Weak<OwnedFd>>,
-    /// Each request holds it for reading, from its first byte to its reply.
+    /// Each request holds this lock for reading from its first byte until its reply, so that
+    /// `pause` can wait for it.
     gate: Arc<RwLock<()>>,
 }
 
@@ -90,14 +91,15 @@ impl ControlSocket {
         self.gate.write().await
     }
 
-    /// The connections of a paused socket, and last its listener.
+    /// Duplicates the descriptors of a paused socket: its connections, followed by its listener.
     pub(super) fn files(&self) -> io::Result<Vec<OwnedFd>> {
         let served: Vec<_> = self.served.iter().filter_map(Weak::upgrade).collect();
         let all = served.iter().map(AsFd::as_fd).chain(self.unserved.iter().map(AsFd::as_fd));
         all.chain([self.listener.as_fd()]).map(|file| file.try_clone_to_owned()).collect()
     }
 
-    /// Takes another daemon's [`ControlSocket::files`], if it has any, but not yet the path.
+    /// Takes over another daemon's [`ControlSocket::files`], or returns `None` if there are none.
+    /// The result does not own the socket's path yet.
     pub(super) fn inherit(mut files: Vec<OwnedFd>) -> io::Result<Option<Self>> {
         let Some(listener) = files.pop() else { return Ok(None) };
         let streams = files.into_iter().map(|file| UnixStream::from_std(file.into()));
@@ -115,7 +117,8 @@ impl ControlSocket {
         loop {
             self.served.retain(|file| file.strong_count() > 0);
             for stream in self.unserved.drain(..) {
-                // Without a free descriptor, an upgrade closes this connection.
+                // If no descriptor is free for the duplicate, an upgrade closes this connection
+                // instead of passing it on.
                 let copy = stream.as_fd().try_clone_to_owned().ok().map(Arc::new);
                 self.served.extend(copy.as_ref().map(Arc::downgrade));
                 let conversation = converse(stream, Arc::clone(daemon), Arc::clone(&self.gate));

@@ -8,7 +8,8 @@
 //! PINS/NAME.disk   the pin (pin.rs)
 //! ```
 //!
-//! Invariant: while one of these files knows a name, the name keeps its disk.
+//! Invariant: as long as one of these files records a name, the name keeps referring to the same
+//! disk.
 
 use super::attachment::Attachment;
 use super::holder::Holder;
@@ -34,7 +35,7 @@ fn state_path(socket: &Path) -> PathBuf {
 
 /// What the command line asks for.
 pub(crate) struct WantedVolumes<'a> {
-    /// Their `disk` is not known yet.
+    /// The volumes to serve. Their `disk` fields are not resolved yet.
     pub specs: Vec<Spec>,
     pub steal: bool,
     pub pin_dir: Option<&'a Path>,
@@ -51,7 +52,8 @@ pub(crate) struct SocketFiles {
 }
 
 impl SocketFiles {
-    /// Reads what the last daemon has left. `device` is the record of a mapping.
+    /// Reads the state that the previous daemon left. `device` is the record of a mapping, if this
+    /// is one.
     pub(crate) fn open(
         socket: &Path,
         lock: SocketLock,
@@ -77,7 +79,7 @@ impl SocketFiles {
         NonZeroU64::new(self.lock.as_ref()?.client())
     }
 
-    /// Makes a daemon with these attachments, and starts none of them.
+    /// Creates a daemon with these attachments, without starting them.
     pub(crate) fn daemon(
         &self,
         mode: DaemonMode,
@@ -95,7 +97,8 @@ impl SocketFiles {
         Ok((Daemon::new(mode, cluster, store), attachments))
     }
 
-    /// Finds the disks, and their holders. Releases those of the last daemon that are not wanted.
+    /// Resolves the wanted volumes to disks, and finds their saved holders. Releases the previous
+    /// daemon's holders that are no longer wanted.
     pub(crate) async fn choose(
         &self,
         cluster: &Cluster,
@@ -106,7 +109,7 @@ impl SocketFiles {
             (true, true) if !self.saved.volumes.is_empty() => {
                 return Ok(self.saved.volumes.clone());
             }
-            // A new device knows nothing of the last one.
+            // A newly mapped device has no caches, so the previous device's state does not apply.
             (true, _) => &[][..],
             (false, _) => &self.saved.volumes,
         };
@@ -119,13 +122,15 @@ impl SocketFiles {
                 |it: &&SavedAttachment| (it.spec.disk, it.spec.read_only) == (disk, spec.read_only);
             let same = before.iter().find(is_same);
             follows_any |= same.is_some();
-            // A guest that boots must not find the leftover of a migration.
+            // Drop the holder of an unfinished migration unless a client or a migration is still
+            // expected. Otherwise a guest that boots would find its disk incoming.
             let goes_on = |it: &Holder| is_awaited || spec.incoming || !it.awaits_guest();
             let holder = same.and_then(|it| it.holder.clone()).filter(goes_on);
             let new = SavedAttachment::new(Spec { disk, ..spec.clone() });
             chosen.push(SavedAttachment { holder, ..new });
         }
-        // An NBD client cannot tell that it has reconnected to another disk.
+        // Refuse to serve different disks to a waiting NBD client, which could not tell that it had
+        // reconnected to another disk.
         if let Some(spec) = wanted.specs.first().filter(|it| it.protocol == Protocol::Nbd)
             && is_awaited
             && !follows_any
@@ -170,7 +175,8 @@ impl SocketFiles {
                 (Err(error), _) if self.users.are_expected(None) => {
                     return Err(self.clients_end_first(error));
                 }
-                // Both the volume and its guest have ended.
+                // The old volume is gone and no client expects it, so use the disk that has the
+                // name now.
                 (Err(_), _) => named?,
             },
         };
@@ -180,7 +186,8 @@ impl SocketFiles {
         Ok(disk)
     }
 
-    /// Adds the advice for a socket whose clients must not get what it would serve.
+    /// Adds advice to stop the socket's clients first, because they must not reconnect to the disk
+    /// that it would serve next.
     pub(crate) fn clients_end_first(&self, error: HostError) -> HostError {
         match &self.state {
             Some(path) => HostError::ClientsMustStop { why: Box::new(error), path: path.clone() },
@@ -188,7 +195,7 @@ impl SocketFiles {
         }
     }
 
-    /// Cleans up after a failed start, unless the files still know a volume or a holder.
+    /// Cleans up after a failed start. The files stay if they still record a volume or a holder.
     pub(crate) fn not_started(&self) {
         let has_no_holder = |path: &PathBuf| {
             SavedState::read(path).is_ok_and(|now| now.volumes.iter().all(|it| it.holder.is_none()))
@@ -198,7 +205,8 @@ impl SocketFiles {
         }
     }
 
-    /// Everything is detached, and nobody waits.
+    /// Removes the state and lock files. Call this only when everything is detached and no client
+    /// waits.
     pub(crate) fn remove(&self) {
         if let (Some(state), Some(lock)) = (&self.state, &self.lock) {
             if let Err(error) = or_missing(std::fs::remove_file(state)) {

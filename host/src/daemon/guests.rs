@@ -1,8 +1,9 @@
 //! The VMs that a volume is attached for. It is detached when the last of them has stopped.
 //!
 //! The libvirt hook reports when a VM starts and stops. The daemon misses the stop if it is down or
-//! the host crashes. It then relies on two facts: no VM survives a reboot of its host, or the end
-//! of its QEMU. Invariant: a VM keeps its volume while its QEMU lives, however slow that is.
+//! the host crashes. It then relies on the fact that no VM survives a reboot of its host or the
+//! exit of its QEMU. Invariant: a VM keeps its volume while its QEMU process exists, however slow
+//! that process is.
 
 use ogee_common::owner::Owner;
 use ogee_os::process::{self, ProcessHandle, this_boot};
@@ -22,7 +23,8 @@ pub(crate) struct Guest {
     pub owner: Owner,
     /// The host's boot id when the VM started.
     pub host_boot: String,
-    /// The [`process::mark`] of its QEMU, once that has connected. Only libvirt's can be told.
+    /// The [`process::mark`] of the VM's QEMU, once that has connected. Only a QEMU started by
+    /// libvirt can be recognised.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process: Option<String>,
     /// See [`super::protocol::Attach::pid_file`].
@@ -31,13 +33,14 @@ pub(crate) struct Guest {
 }
 
 impl Guest {
-    /// A machine that starts now.
+    /// Creates the record of a VM that starts now.
     pub(super) fn now(owner: Owner, pid_file: Option<PathBuf>) -> Self {
         Self { owner, host_boot: this_boot(), process: None, pid_file }
     }
 
-    /// Whether the process may be its QEMU. A process can forge its command line, but only root can
-    /// write the pid file. If that file cannot be read, we cannot tell, and must not lock QEMU out.
+    /// Whether `pid` may be this VM's QEMU. This uses libvirt's pid file, which only root can
+    /// write, because a process can forge its command line. If the file exists but cannot be read,
+    /// any process is accepted, so that QEMU is not locked out.
     pub(super) fn may_be(&self, pid: u32) -> bool {
         match self.pid_file.as_ref().map(std::fs::read_to_string) {
             None => true,
@@ -59,12 +62,12 @@ impl Guest {
         has_rebooted || self.process.as_deref().is_some_and(|mark| !process::runs(mark))
     }
 
-    /// That of its QEMU, while it runs.
+    /// The pid of the VM's QEMU, while it runs.
     pub(super) fn pid(&self) -> Option<u32> {
         self.process.as_deref().filter(|mark| process::runs(mark)).and_then(process::pid_of)
     }
 
-    /// Notes its QEMU, if that is among the socket's users.
+    /// Records the VM's QEMU process, if it is among the socket's `users`.
     pub(super) fn recognise(&mut self, users: &[String]) {
         let is_its = |mark: &&String| {
             let open = |pid| ProcessHandle::open(pid, |arguments| self.is_qemu(arguments));

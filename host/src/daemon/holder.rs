@@ -1,7 +1,7 @@
-//! The daemon's side of a holder (`docs/internals/ownership.md`): begin, resume and release it.
+//! Begins, resumes and releases the daemon's holders (`docs/internals/ownership.md`).
 //!
 //! Invariants: the caller saves a holder before it begins it, so the next daemon can resume or
-//! release whatever the MDS has granted. A resume takes a volume from nobody.
+//! release whatever the MDS has granted. A resume never takes a volume from another holder.
 
 use super::spec::{Protocol, Spec};
 use crate::error::{HostError, Result, VolumeStep};
@@ -32,13 +32,13 @@ pub(crate) struct OpenRequest {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Holder {
     pub id: u64,
-    /// What a reconnecting hypervisor must bring: `id`, or the stamp of the socket's last holder if
-    /// this one follows that without a gap (`served.rs`).
+    /// The value that a reconnecting hypervisor's identity stamp must match. It is `id`, or the
+    /// stamp of the socket's previous holder if no other writer came in between (`served.rs`).
     pub stamp: u64,
     pub owner: Option<Owner>,
     /// Whether it began as the destination of a migration.
     pub incoming: bool,
-    /// Of the last attach that we know of, or 0.
+    /// The epoch of the last attach that we know of, or 0.
     pub epoch: AttachEpoch,
     /// The volume's boot epoch, once the MDS has answered.
     pub boot: Option<AttachEpoch>,
@@ -54,7 +54,7 @@ impl Holder {
         Self { id, stamp: id, owner, incoming, epoch: AttachEpoch(0), boot: None, migrations }
     }
 
-    /// Whether it is a destination that is not known to have taken over.
+    /// Whether this is a migration's destination that is not known to have taken over yet.
     pub(super) const fn awaits_guest(&self) -> bool {
         self.incoming && self.epoch.0 == 0
     }
@@ -71,7 +71,7 @@ impl Holder {
         }
     }
 
-    /// Opens the volume, or has the MDS record its migration.
+    /// Opens the volume for writing or, for an incoming holder, records its migration at the MDS.
     pub(super) async fn begin(
         &mut self,
         cluster: &Cluster,
@@ -89,11 +89,12 @@ impl Holder {
         let begun = reader.begin_migration(&options).await;
         let begun = begun.map_err(|e| HostError::open(VolumeStep::Migrate, name, e))?;
         self.boot = Some(AttachEpoch(begun.boot_epoch));
-        // Opened again, because only the record keeps size and layer from changing.
+        // Open the volume again, because its size and layer could still change until the migration
+        // was recorded.
         self.incoming(cluster, spec, name).await
     }
 
-    /// A disk that has not attached yet.
+    /// Opens the disk as incoming: read-only, until it takes over from the source.
     pub(super) async fn incoming(
         &self,
         cluster: &Cluster,
@@ -134,8 +135,8 @@ impl Holder {
         if let Some(disk) = open(OpenMode::Resume, self.boot).await? {
             return Ok(Some(disk));
         }
-        // A daemon that stops detaches the volumes that nobody uses. The boot epoch makes sure that
-        // no other client comes between this look and our open.
+        // A stopping daemon detaches unused volumes, so attach anew if no other client has attached
+        // since. Passing the boot epoch ensures that none does between this lookup and our open.
         let found = look_up_disk(cluster, spec.disk, name).await?;
         let is_untouched = self.epoch.0 != 0
             && !found.attached
@@ -158,7 +159,8 @@ pub(crate) struct Leftover {
 }
 
 impl Leftover {
-    /// Safe to repeat. A volume that is deleted, or no longer assigned to this host, needs nothing.
+    /// Releases the holder at the MDS. Idempotent. Succeeds if the volume is deleted or no longer
+    /// assigned to this host.
     pub(super) async fn release(self, cluster: &Cluster) -> Result<()> {
         let release = async {
             let volume = cluster.mds().native_disk(self.disk).await?.volume.0;

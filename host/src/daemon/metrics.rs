@@ -51,7 +51,7 @@ impl MetricSource for Daemon {
         let meaning = "Requests that a dead daemon left in flight and that were run again";
         page.counters_by("vhost_resubmitted_requests", meaning, LABELS, each(|s| s.resubmitted()))?;
         if matches!(self.context.mode, DaemonMode::Exports) {
-            // They share one server.
+            // All exports share one server, so count its statistics only once.
             nbd.truncate(1);
         }
         if !nbd.is_empty() {

@@ -18,10 +18,11 @@ use tokio::sync::{OnceCell, oneshot};
 use tokio::task::JoinHandle;
 use tracing::Instrument;
 
-/// All exports share these. They start with the first one and never end.
+/// The IO threads that all NBD exports share. They start with the first export and never exit.
 static THREADS: OnceCell<IoThreads> = OnceCell::const_new();
 
-/// An export with the empty name, under which a client finds it again after a rename.
+/// Builds an export. Its name is empty, so that a client still finds it after the volume is
+/// renamed.
 pub(super) fn export(device: &GuestDisk, snapshots: &[Snapshot]) -> Export<GuestDisk> {
     let volume = device.first_attach();
     with_contexts(device.clone(), &volume.attach_info().name, changed_since(volume, snapshots))

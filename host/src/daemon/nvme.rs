@@ -1,8 +1,9 @@
 //! Runs an NVMe gateway within `ogee daemon host`.
 //!
-//! It shares only the cluster client with the daemon's other volumes. Its control work has a thread
-//! of its own, so a slow state file cannot make the MDS give it up. An upgrade restarts it: no
-//! connection may outlast an ownership period, so there is nothing to inherit.
+//! The gateway shares only the cluster client with the daemon's other volumes. Its control work has
+//! its own thread, so that a slow write of the state file cannot make the MDS consider the gateway
+//! dead. An upgrade restarts the gateway instead of inheriting its connections, because no
+//! connection may outlast an ownership period.
 
 use super::operations::{NAMES_TIMEOUT, VHOST_ATTACHES_PARALLEL};
 use super::protocol::DiskStats;
@@ -25,12 +26,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Each has its own connections to chunkservers.
+/// Maximum number of IO threads. Each has its own connections to chunkservers.
 const THREADS_MAX: u16 = 8;
-/// Each is a connection, for every host and export.
+/// Maximum number of IO queues per controller. Each queue costs a connection for every host and
+/// export.
 const IO_QUEUES_MAX: u16 = 4;
 const LISTEN_PAUSE: Duration = Duration::from_millis(100);
-/// The daemon before an upgrade frees the address sooner.
+/// Failed attempts to listen before a warning is logged. In an upgrade, the old daemon frees the
+/// address sooner than this.
 const LISTEN_QUIET_ATTEMPTS: u64 = 20;
 
 /// The options of a daemon that is a gateway.
@@ -56,7 +59,7 @@ impl NvmeOptions {
 
 fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
     let listener = TcpListener::bind(addr)?;
-    // Thousands of hosts reconnect at once after a restart.
+    // Use the largest backlog, because thousands of hosts reconnect at once after a restart.
     rustix::net::listen(&listener, i32::MAX)?;
     listener.set_nonblocking(true)?;
     Ok(listener)
@@ -67,12 +70,12 @@ fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
 pub(super) struct NvmeOffer {
     options: NvmeOptions,
     is_only_path: bool,
-    /// Those that it serves.
+    /// The disks that the gateway serves.
     pub(super) disks: Vec<DiskId>,
 }
 
-/// The options for the gateway after an upgrade, and its listener unless the old daemon has that.
-/// Fails if connected hosts would lose their only path.
+/// Returns the options for the gateway after an upgrade, and its listener unless the old daemon
+/// still has the port. Fails if connected hosts would lose their only path.
 pub(super) fn after_upgrade(
     old: Option<&NvmeOffer>,
     new: Option<&NvmeOptions>,
@@ -99,7 +102,7 @@ pub(super) fn after_upgrade(
 
 pub(super) struct PreparedGateway {
     pub(super) options: NvmeOptions,
-    /// Without it, the gateway waits until it can listen.
+    /// If `None`, the gateway retries until it can listen.
     pub(super) listener: Option<TcpListener>,
 }
 
@@ -130,7 +133,7 @@ impl HostedGateway {
             tokio::net::TcpListener::from_std(listener).map(Listener::from)
         });
         let listener = listener.transpose().or_failure("listen for NVMe hosts")?;
-        // The other half is for guests and chunkservers.
+        // Use half of the descriptors, and leave the rest for guests and chunkserver connections.
         let files = getrlimit(Resource::Nofile).current.and_then(|it| usize::try_from(it).ok());
         let connections_max = files.unwrap_or(usize::MAX) / 2;
         let target = TargetConfig { io_queues: count.min(IO_QUEUES_MAX), connections_max };
@@ -146,7 +149,8 @@ impl HostedGateway {
         self.options.listen
     }
 
-    /// Returns when other gateways have its volumes, or after some seconds.
+    /// Stops the gateway. Returns when other gateways have taken over its volumes, or after a few
+    /// seconds.
     pub(super) async fn stop(&self) {
         self.stop.send_replace(true);
         self.stop.closed().await;
@@ -173,7 +177,8 @@ impl HostedGateway {
         exports
     }
 
-    /// Like [`Self::exports`], but first asks briefly for their current names.
+    /// Like [`Self::exports`], but first asks the MDS for the volumes' current names, with a short
+    /// timeout.
     pub(super) async fn list(&self) -> Vec<NvmeExportStatus> {
         let find = |disk: DiskId| async move {
             let found = look_up_known(&self.cluster, &disk.numbers(), disk.volume).await;
@@ -201,7 +206,7 @@ impl HostedGateway {
     }
 }
 
-/// The MDS hears of the gateway only once it listens.
+/// Runs the gateway. It reports to the MDS only once it is listening.
 async fn run(
     gateway: Arc<NvmeGateway>,
     listener: Result<Listener, SocketAddr>,

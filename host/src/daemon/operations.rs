@@ -1,9 +1,10 @@
 //! The daemon's operations: attach, detach, list, and starting or stopping all volumes.
 //!
-//! The control socket, `serve.rs` and `single.rs` call them. Invariants: an attach or detach is
-//! acknowledged only after the state file is saved, so it survives a kill; only a VM that has
-//! stopped gives its volume back without that; requests for one socket take turns; a socket never
-//! gets another volume or holder under a connected client.
+//! The control socket, `serve.rs` and `single.rs` call these operations. Invariants:
+//! - An attach or detach is acknowledged only after the state file is saved, so it survives a kill.
+//!   The exception is a VM that has stopped, whose volume is detached even if the save fails.
+//! - Requests for one socket are serialized.
+//! - A socket never gets another volume or holder while a client is connected.
 
 use super::attachment::{Attachment, AttachmentEnd, ResumeWhen, StartReason};
 use super::guests::{self, Guest};
@@ -42,9 +43,10 @@ pub(super) const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 /// Concurrent attaches per `ogee daemon host`, so that startup does not flood the MDS.
 pub(super) const VHOST_ATTACHES_PARALLEL: usize = 16;
 
-/// Enough for elections in the copysets that a dead host has led.
+/// Timeout for fencing a VM's disks: enough for elections in the copysets that a dead host led.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Short, so that the requests of a host that is cut off do not pile up.
+/// Timeout for confirming a VM's disks. It is short, so that requests do not pile up on a host that
+/// is cut off.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How the daemon is told what to serve.
@@ -98,14 +100,15 @@ pub(crate) struct Daemon {
     turns: Mutex<HashMap<PathBuf, Arc<tokio::sync::Mutex<()>>>>,
 }
 
-/// The right to change what one socket serves.
+/// The lock that must be held to change what one socket serves.
 type SocketTurn = OwnedMutexGuard<()>;
 
 fn conflict(text: String) -> ControlRefusal {
     ControlRefusal::new(ErrorKind::Conflict, text)
 }
 
-/// Limits a request to the cluster, for which a guest's IO would wait forever.
+/// Applies a timeout to a cluster request, which would otherwise wait forever, as a guest's IO
+/// does.
 async fn within<T>(
     limit: Duration,
     request: impl Future<Output = Result<T, impl fmt::Display>>,
@@ -126,7 +129,8 @@ impl Daemon {
     pub(super) async fn answer(&self, request: Request) -> Reply {
         let done = match request {
             Request::Attach(attach) => {
-                // Advice from the MDS has this placeholder, and a user of libvirt names no volume.
+                // Fill in the placeholder `VOLUME` in the MDS's advice, because a libvirt user
+                // never named the volume and may not know it.
                 let volume = format!(" {}", attach.spec.disk.selector().path);
                 self.attach(attach).await.map_err(|refusal| ControlRefusal {
                     message: refusal.message.replace(" VOLUME", &volume),
@@ -187,7 +191,7 @@ impl Daemon {
                 }
             }
         }
-        // Those whose guests wait come first.
+        // Attach the volumes with waiting guests first.
         added.sort_by_cached_key(|attachment| !attachment.is_connected());
         // Start only once all are in the table, because the first attach rewrites the state file.
         added.iter().map(|attachment| self.begin(attachment, StartReason::Kept)).collect()
@@ -219,7 +223,8 @@ impl Daemon {
         if !attachment.is_idle() || (is_overdue() && guests.iter().any(Guest::has_qemu)) {
             *attachment.last_needed.lock() = clock::now();
         }
-        // A daemon without free file descriptors sees no process.
+        // Never detach a writable volume that is in use. A daemon that has run out of file
+        // descriptors cannot inspect processes, and would consider every VM gone.
         if !attachment.spec.read_only && attachment.is_connected() {
             return Ok(());
         }
@@ -227,8 +232,8 @@ impl Daemon {
         self.dismiss(attachment, |guest| is_abandoned || guest.is_gone(), &turn).await
     }
 
-    /// Removes the VMs that have stopped. The last one takes the attachment along, but waits for
-    /// other users of the socket.
+    /// Removes the VMs that have stopped from an attachment. Removing the last VM also ends the
+    /// attachment, unless other processes still use a read-only or NBD socket.
     async fn dismiss(
         &self,
         attachment: &Arc<Attachment>,
@@ -250,7 +255,8 @@ impl Daemon {
             }
         }
         tracing::info!(target: "controlpath", volume = %attachment.name(), "its virtual machine is gone: detaching the volume");
-        // A full disk must not keep the VM from another host. The next daemon misses it too.
+        // Detach even if the save fails, because a full disk must not keep the VM from starting on
+        // another host. The next daemon will also find that the VM is gone.
         self.table().keep(attachment, false);
         self.context.store.save_or_warn().await;
         self.remove(attachment).await
@@ -279,7 +285,7 @@ impl Daemon {
     async fn attach(&self, mut request: Attach) -> Result<(), ControlRefusal> {
         let name = request.spec.check()?;
         if request.spec.read_only && request.owner.is_some() {
-            // The next VM that shares the socket may have more CPUs.
+            // Offer all queues, because the next VM that shares the socket may have more CPUs.
             request.spec.queues = VHOST_QUEUES_MAX;
         }
         let turn = self.turn(&request.spec.socket).await;
@@ -300,7 +306,8 @@ impl Daemon {
                 return self.save().await;
             }
             if there.spec.disk == request.spec.disk {
-                // An operator may have attached it by hand, to give these options.
+                // Keep the existing options, because an operator may have attached the volume by
+                // hand in order to set them.
                 let spec = &mut request.spec;
                 spec.serial = spec.serial.take().or_else(|| there.spec.serial.clone());
                 spec.socket_mode = spec.socket_mode.or(there.spec.socket_mode);
@@ -309,7 +316,8 @@ impl Daemon {
             self.end_one(&there, &turn).await?;
         }
         let Attach { spec, steal, owner, boot, migrations, pid_file } = request;
-        // After a power cut, the VM's own old attach would hold it up for the takeover time.
+        // Release leftovers first. After a power cut, the VM's own old attach would otherwise block
+        // it for the takeover time.
         self.release_leftovers(Some(spec.disk)).await?;
         let guests = Vec::from_iter(owner.clone().map(|owner| Guest::now(owner, pid_file)));
         let attachment = self.add(SavedAttachment { guests, ..SavedAttachment::new(spec) })?;
@@ -345,14 +353,16 @@ impl Daemon {
         within(CONFIRM_TIMEOUT, all).await.map(drop)
     }
 
-    /// Lets libvirt refuse a restore before QEMU starts. Later, we could only let the disk hang.
+    /// Checks whether a saved VM may be restored, so that libvirt can refuse before QEMU starts.
+    /// Later, all we could do is let the disk hang.
     async fn check_restore(&self, check: CheckRestore) -> Result<(), ControlRefusal> {
         let CheckRestore { spec, boot } = check;
         let name = spec.check()?;
         let Some(record) = self.context.served_record(&spec) else { return Ok(()) };
         let found = look_up_disk(&self.context.cluster, spec.disk, &name).await?;
         let has_changed = match boot {
-            // A boot epoch that a recovery has lost is higher than every attach epoch.
+            // A boot epoch above the current attach epoch was lost in a metadata recovery, so it
+            // counts as a change.
             Some(boot) => boot.0 != found.boot_epoch || boot.0 > found.attach_epoch,
             None => {
                 record.read()?.is_some_and(|last| last.is_outdated_by(VolumeVersion::found(&found)))
@@ -378,7 +388,7 @@ impl Daemon {
         self.begin(attachment, begin).await.unwrap_or(Err(HostError::ShuttingDown))
     }
 
-    /// Follows renames, as far as the MDS answers in time.
+    /// Refreshes the volumes' names from the MDS, within `NAMES_TIMEOUT`.
     async fn learn_names(&self) {
         let learn = async {
             for some in self.attachments().chunks(VHOST_ATTACHES_PARALLEL) {
@@ -486,9 +496,8 @@ impl Daemon {
         self.attachments().iter().filter_map(|it| it.figures()).chain(exports).collect()
     }
 
-    /// Stops serving, and detaches the volumes that nobody needs. All stay in the state file.
-    /// Returns true if nothing is attached any more.
-    /// Logs each failure and returns the first.
+    /// Stops serving, and detaches the volumes that nobody needs. All volumes stay in the state
+    /// file. Returns true if nothing is attached any more. Logs each failure and returns the first.
     pub(super) async fn end(&self) -> Result<bool> {
         let all = self.table().close();
         all.iter().for_each(|attachment| attachment.end(ResumeWhen::NextDaemon));
@@ -508,7 +517,7 @@ impl Daemon {
         result.map(|()| is_released)
     }
 
-    /// Leaves the state file alone from now on.
+    /// Stops all further writes to the state file.
     pub(crate) fn stop_saving(&self) {
         self.context.store.stop_saving();
     }
@@ -523,8 +532,9 @@ impl Daemon {
     }
 }
 
-/// Decides about the attachment that a request finds on its socket. Returns true if that is what
-/// was asked for, and false if it must be replaced. Fails if it is neither.
+/// Compares an attach request with the attachment that is already on its socket. Returns true if
+/// the attachment satisfies the request, and false if it must be replaced. Fails if it neither
+/// satisfies the request nor may be replaced.
 fn serves_already(
     there: &Attachment,
     Attach { spec, steal, owner, boot, .. }: &Attach,
@@ -547,7 +557,8 @@ fn serves_already(
             None => state == Phase::Incoming && connected && !steal,
             Some(_) if spec.disk.snapshot.is_some() => true,
             Some(volume) if spec.read_only => volume.attach_info().lineage == found.lineage,
-            // Its guest has migrated away, and has not written there yet.
+            // The guest has migrated away but has not written at its destination yet, so our attach
+            // is not fenced, although it is obsolete.
             Some(_) if found.migration.is_some() && !connected => false,
             Some(volume) => {
                 let attached = VolumeVersion::attached(volume.attach_info());
@@ -561,7 +572,8 @@ fn serves_already(
         None => connected || guests.is_empty(),
         // Another task of this VM may be about to connect.
         Some(_) if spec.until_detached && there.spec.until_detached => guests.iter().any(is_asker),
-        // Only a VM that runs repeats its request. One that starts gets a new holder.
+        // Reuse the attachment only for a running VM that repeats its request. A VM that starts
+        // gets a new holder.
         Some(_) => {
             let runs = connected && guests.iter().any(|it| is_asker(it) && !it.is_gone());
             runs && is_nbd && boot.is_none()

@@ -77,7 +77,7 @@ pub struct Attach {
     /// For a guest that migrates or is restored: the [`Listed::boot`] that it had.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot: Option<AttachEpoch>,
-    /// With `boot`: how often the guest has migrated, counting the way here.
+    /// With `boot`: the number of the guest's migrations, including the one to this host.
     #[serde(default)]
     pub migrations: u64,
     /// With `owner`: the file in which libvirt records the pid of the VM's QEMU. The socket then
@@ -99,7 +99,7 @@ impl Attach {
 pub struct CheckRestore {
     /// The volume and its socket.
     pub spec: Spec,
-    /// As [`Attach::boot`]. Without it, the guest is taken for the socket's last one.
+    /// As [`Attach::boot`]. If absent, the guest is assumed to be the socket's last one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub boot: Option<AttachEpoch>,
 }
@@ -160,7 +160,7 @@ pub enum Phase {
     Serving,
     /// The socket is served, but the source of the live migration still has the volume.
     Incoming,
-    /// The socket is served, but its last front end was refused, or a part of its IO.
+    /// The socket is served, but its last front end, or a part of that front end's IO, was refused.
     Refused,
     /// The socket is served, but another client has taken the volume, so all guest IO fails.
     Fenced,
@@ -214,7 +214,7 @@ pub struct Listed {
     pub size_bytes: u64,
     /// When serving began, or 0 while the volume is not served.
     pub since_unix_ms: u64,
-    /// Why the state is waiting, refused or fenced, and the way out.
+    /// Why the state is waiting, refused or fenced, and the remedy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
 }
@@ -226,7 +226,8 @@ pub struct DiskStats {
     pub volume: String,
     /// Its socket, or `nvme:` and the gateway's address.
     pub socket: PathBuf,
-    /// Front ends that connected. Of an NVMe export: the hosts that are connected.
+    /// Number of front ends that have connected. For an NVMe export, the number of hosts connected
+    /// now.
     pub connections: u64,
     /// Requests resubmitted after a crash or a hand-over.
     pub resubmitted: u64,
@@ -239,7 +240,7 @@ pub struct DiskStats {
 }
 
 impl DiskStats {
-    /// Without figures about front ends.
+    /// Builds the statistics from a volume's IO counters. The front end counts are 0.
     pub(super) fn of(volume: String, socket: PathBuf, io: &VolumeStats) -> Self {
         let kinds = KINDS.map(|(kind, of_kind)| {
             let OpStats { ops, errors, bytes, latency_us_log2, .. } = *of_kind(io);

@@ -41,7 +41,7 @@ pub(super) async fn reserve(
     with_socket(context, spec, reserve).await
 }
 
-/// Lets `create` make the socket of `spec`, with the daemon's defaults filled in.
+/// Calls `create` to create the socket of `spec`, with the daemon's defaults filled in.
 pub(super) async fn with_socket<T: Send + 'static>(
     context: &DaemonContext,
     spec: &Spec,
@@ -56,7 +56,7 @@ pub(super) async fn with_socket<T: Send + 'static>(
     tokio::task::spawn_blocking(move || create(spec)).await.or_failure("create the socket")?
 }
 
-/// What a hypervisor that reconnects must have been served.
+/// The identity that a reconnecting hypervisor's stamp must match.
 pub(super) fn identity(disk: &GuestDisk, holder: Option<&Holder>) -> Identity {
     let lineage = VolumeVersion::attached(disk.first_attach().attach_info()).lineage;
     Identity { layer: lineage, holder: holder.map_or(0, |holder| holder.stamp) }

@@ -52,7 +52,7 @@ pub struct ServeConfig {
 }
 
 impl ServeConfig {
-    /// What an upgrade cannot change.
+    /// Describes the options that must stay the same across an upgrade.
     fn subject(&self) -> String {
         let state = self.state.as_ref().and_then(|path| std::path::absolute(path).ok());
         let state = state.map(|path| format!(" --state {}", path.display()));
@@ -110,7 +110,8 @@ async fn serve(launcher: &dyn Launcher, config: &ServeConfig) -> Result<()> {
     let incumbent = Incumbent { daemon: &daemon, subject, lock: &socket_lock, metrics, upgrades };
     let requests = async {
         if is_upgrade {
-            // A request that meets a starting volume would be refused.
+            // Delay control requests until the inherited volumes are attached, because a request
+            // for a volume that is still starting would be refused.
             let _ = tokio::time::timeout(CONTROL_DELAY_MAX, tried.clone()).await;
         } else {
             systemd::notify("READY=1");
@@ -175,7 +176,8 @@ fn prepare(launcher: &dyn Launcher, config: &ServeConfig, client: u64) -> Result
         None => (None, SavedState::default()),
     };
     let nvme = config.nvme.clone().map(|options| match options.bind() {
-        // Guests must not wait for an address that only the gateway needs.
+        // If there are volumes to serve, start anyway and let the gateway retry. Guests must not
+        // wait for an address that only the gateway needs.
         Err(_) if !volumes.volumes.is_empty() && options.listen.port() != 0 => {
             Ok(PreparedGateway { options, listener: None })
         }

@@ -27,7 +27,8 @@ use std::sync::Arc;
 pub struct SingleConfig {
     /// From [`Spec::named`]. The socket's path may be relative.
     pub spec: Spec,
-    /// A folder that remembers which disk the name has meant, also after a reboot.
+    /// A folder of disk pins, which record the disk that the name first referred to, even across
+    /// reboots.
     pub pin_dir: Option<PathBuf>,
     /// Take the volume from the client that has it.
     pub steal: bool,
@@ -45,7 +46,7 @@ pub(crate) struct SingleVolumeState {
 }
 
 impl SingleConfig {
-    /// What an upgrade cannot change.
+    /// Describes the options that must stay the same across an upgrade.
     fn subject(&self) -> String {
         let Spec { volume, queues, read_only, serial, .. } = &self.spec;
         let mode = if *read_only { " --read-only" } else { "" };

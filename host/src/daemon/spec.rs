@@ -62,11 +62,12 @@ impl Protocol {
 pub struct Spec {
     /// The volume, or with `read_only` also a snapshot.
     pub disk: DiskId,
-    /// What the user called it: `path` or `path@snapshot`. It selects nothing.
+    /// The name that the user gave: `path` or `path@snapshot`. `disk`, not this name, selects the
+    /// volume.
     pub volume: String,
     /// The UNIX socket: absolute, at most 107 bytes.
     pub socket: PathBuf,
-    /// What it speaks. NBD has no use for `queues` and `serial`.
+    /// The socket's protocol. NBD ignores `queues` and `serial`.
     #[serde(default, skip_serializing_if = "Protocol::is_default")]
     pub protocol: Protocol,
     /// Whether writes are refused.
@@ -75,7 +76,7 @@ pub struct Spec {
     /// Expect a live migration, and attach the volume only when the VM resumes here.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub incoming: bool,
-    /// Keep it for its VM however long no client comes.
+    /// Keep the volume attached for its VM even if no client connects for a long time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub until_detached: bool,
     /// Let several processes use a writable NBD socket at once.
@@ -152,8 +153,9 @@ impl Spec {
         VhostBlkConfig { num_queues, socket_mode, socket_group, ..defaults }
     }
 
-    /// The socket's record, in `folder` or else beside the socket. A read-only disk has none,
-    /// because we could not tell its live migration from a restore.
+    /// The record of what the socket served last, in `folder` or else beside the socket. A
+    /// read-only disk has none, because its live migration could not be distinguished from a
+    /// restore.
     pub(super) fn served_record(&self, folder: Option<&Path>) -> Option<ServedRecord> {
         let name = self.socket.to_string_lossy().replace('/', "%");
         let path = folder.map_or_else(|| self.socket.clone(), |folder| folder.join(name));

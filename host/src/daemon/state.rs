@@ -71,7 +71,8 @@ pub(crate) struct SavedAttachment {
     /// `None` for a read-only disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<Holder>,
-    /// The VMs that it is for. Without one, it lasts until an explicit detach.
+    /// The VMs that the volume is attached for. If there are none, it stays until an explicit
+    /// detach.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub guests: Vec<Guest>,
     /// The processes that use its socket (`users.rs`).
@@ -84,7 +85,7 @@ impl SavedAttachment {
         Self { name: spec.volume.clone(), spec, holder: None, guests: vec![], users: vec![] }
     }
 
-    /// What remains to release if it is not served again.
+    /// The holder that must be released if this entry is not served again.
     pub(super) fn leftover(&self) -> Option<Leftover> {
         Some(Leftover { disk: self.spec.disk, holder: self.holder.as_ref()?.id })
     }
@@ -123,7 +124,7 @@ impl StateFile {
         Ok((Self { path: path.to_owned(), lock: Some(lock) }, state))
     }
 
-    /// A file that the lock of a socket guards.
+    /// A state file that needs no lock of its own, because a socket lock protects it.
     pub(super) fn unlocked(path: PathBuf) -> Self {
         Self { path, lock: None }
     }
@@ -165,7 +166,7 @@ fn parse(text: &[u8]) -> Result<SavedState, String> {
     Ok(SavedState { volumes, leftovers })
 }
 
-/// Makes the checks that the attach requests have passed.
+/// Repeats the checks that attach requests must pass, for entries read from the file.
 fn check(volumes: &[SavedAttachment]) -> Result<(), String> {
     let count = volumes.len();
     if count > VHOST_VOLUMES_MAX {
@@ -219,14 +220,15 @@ impl PersistentTable {
         self.record.as_ref()?.file.lock.as_ref()
     }
 
-    /// Waits for a write in progress, and lets no other begin.
+    /// Waits for a write in progress, and prevents all further writes.
     pub(super) fn stop_saving(&self) {
         if let Some(record) = &self.record {
             *record.written.lock() = u64::MAX;
         }
     }
 
-    /// Repeats the last save if it has failed. Its caller has reported that.
+    /// Retries the last save if it failed. Errors are ignored, because the original caller has
+    /// already reported the failure.
     pub(super) async fn catch_up(&self) {
         let is_behind = |record: &TableWriter| {
             record

@@ -24,7 +24,8 @@ struct TableEntry {
 #[derive(Default)]
 pub(super) struct AttachmentTable {
     entries: BTreeMap<PathBuf, TableEntry>,
-    /// They stay in the state file until the MDS has confirmed their release.
+    /// Holders that are no longer served. They stay in the state file until the MDS has confirmed
+    /// their release.
     pub(super) leftovers: Vec<Leftover>,
     is_closed: bool,
 }

@@ -11,8 +11,8 @@
 //!   │ resumes each holder, and then its connections             ╵
 //! ```
 //!
-//! Invariants: before `GO`, the new daemon touches no connection, file or volume. Any failure
-//! thaws the old daemon, until that has stopped its IO. Afterwards nothing does.
+//! Invariants: before `GO`, the new daemon touches no connection, file or volume. Until the old
+//! daemon has stopped its IO, any failure thaws it. After that point it never resumes.
 
 mod socket;
 mod wire;
@@ -53,20 +53,21 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use wire::Wire;
 
-/// A release must read what the release before it sends. A new optional field needs no new version.
+/// Version of the upgrade protocol. Each release must be able to read what the previous release
+/// sends. Adding an optional field needs no new version.
 const VERSION: u32 = 1;
 const ENDING: &str = ".upgrade";
 const READY: u8 = b'R';
 const ACCEPTED: u8 = b'A';
 const GO: u8 = b'G';
 
-/// For the other daemon, while the guests are served.
+/// Timeout for the other daemon's preparation, during which the guests are still served.
 const PREPARE_LIMIT: Duration = Duration::from_secs(60);
-/// How long each daemon delays control requests. Their clients wait three times as long.
+/// How long each daemon may delay control requests. Their clients wait three times as long.
 pub(super) const CONTROL_DELAY_MAX: Duration = Duration::from_secs(20);
-/// For each step during which the guests wait.
+/// Timeout for each step during which the guests' IO is paused.
 const FROZEN_LIMIT: Duration = Duration::from_secs(5);
-/// For a read that shows whether a deleted disk still works.
+/// Timeout for the test read that shows whether a deleted disk is still readable.
 const TEST_READ_LIMIT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -125,7 +126,8 @@ impl From<io::Error> for UpgradeError {
 struct Offer {
     /// The options that must not change.
     subject: String,
-    /// If so, systemd would not know a successor that somebody starts by hand.
+    /// Whether systemd runs the old daemon. If so, a successor started by hand is refused, because
+    /// systemd would not track it.
     is_in_unit: bool,
     client: u64,
     metrics: Option<SocketAddr>,
@@ -134,7 +136,7 @@ struct Offer {
     nvme: Option<NvmeOffer>,
 }
 
-/// What the old daemon leaves. The descriptors follow.
+/// The state that the old daemon passes on. The descriptors are sent after it.
 #[derive(Serialize, Deserialize)]
 struct Estate {
     state: SavedState,
@@ -153,7 +155,8 @@ async fn expect(wire: &mut Wire, byte: u8) -> io::Result<()> {
     if wire.0.read_u8().await? == byte { Ok(()) } else { Err(io::ErrorKind::InvalidData.into()) }
 }
 
-/// It expires on an overloaded machine, so tests set their own.
+/// The timeout for steps with paused guests. It can expire on an overloaded machine, so tests may
+/// override it.
 fn frozen_limit() -> Duration {
     match std::env::var("OGEE_TEST_HAND_OVER_SECONDS") {
         Ok(seconds) if ogee_common::TEST_HOOKS => {
@@ -170,7 +173,8 @@ pub(super) struct UpgradeSocket {
 }
 
 impl UpgradeSocket {
-    /// Listens beside `socket`. Only warns if it cannot, as with a path that is too long.
+    /// Listens beside `socket`. A failure, for example a path that is too long, only logs a warning
+    /// and disables upgrades.
     pub(super) fn bind(socket: &Path) -> Option<Self> {
         let bound = BoundSocket::bind(&beside(socket, ENDING), Some(0o600));
         let listening = bound.map_err(io::Error::other).and_then(|(path, listener)| {
@@ -210,7 +214,8 @@ impl Incumbent<'_> {
         }
     }
 
-    /// Further successors wait in the backlog, perhaps for the next daemon.
+    /// Accepts a successor, sends the offer, and waits until the successor is ready. Further
+    /// successors wait in the backlog, where the next daemon may accept them.
     async fn ready_successor(&self) -> Result<Wire, UpgradeError> {
         let Some(upgrades) = &self.upgrades else { return std::future::pending().await };
         let mut wire = Wire::new(upgrades.listener.accept().await?.0)?;
@@ -239,7 +244,7 @@ impl Incumbent<'_> {
         let context = &self.daemon.context;
         let quiet = async {
             let requests = OptionFuture::from(control.map(ControlSocket::pause)).await;
-            // With all permits taken, no volume is attached and no server starts.
+            // While we hold all permits, no attach is in progress and no server can start.
             let all = u32::try_from(VHOST_ATTACHES_PARALLEL).expect("a small number");
             (requests, context.attaches.acquire_many(all).await)
         };
@@ -274,8 +279,8 @@ impl Incumbent<'_> {
         };
         within(frozen_limit(), "the new daemon", accepted).await??;
         let disks: Vec<_> = self.daemon.attachments().iter().filter_map(|it| it.disk()).collect();
-        // A take-over that the MDS granted late would fence the new daemon. A frozen destination
-        // may still begin one, so this check comes last.
+        // Wait for pending take-over requests, because one that the MDS granted late would fence
+        // the new daemon. A frozen destination may still send one, so this check comes last.
         let answered = async {
             while !disks.iter().all(BlockDevice::may_leave) {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -305,9 +310,13 @@ async fn working_disks(daemon: &Daemon) -> Vec<Spec> {
     join_all(working).await.into_iter().flatten().collect()
 }
 
-/// A reader does not keep its disk from being deleted or unassigned. Only the old daemon can tell
-/// that from a successor that has the wrong cluster or certificate. A guest can still read a disk
-/// in the trash, but no successor can open it. So that one must make the upgrade fail.
+/// Whether a read-only attachment's disk is permanently gone, so that the successor need not open
+/// it.
+///
+/// A reader does not keep its disk from being deleted or unassigned. Only the old daemon can
+/// distinguish that from a successor with the wrong cluster or certificate. A disk in the trash
+/// does not count as lost while a guest is connected: the guest can still read it but no successor
+/// can open it, so it must make the upgrade fail.
 async fn has_lost_disk(reader: &Attachment, cluster: &Cluster, spec: &Spec) -> bool {
     if !check_disk(cluster, spec).await.is_err_and(|error| error.is_disk_gone()) {
         return false;
@@ -342,10 +351,11 @@ fn chain(error: &UpgradeError) -> String {
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
-/// By their paths.
+/// The inherited sockets, keyed by path.
 pub(super) type InheritedSockets = HashMap<PathBuf, (DiskFacts, FrozenSocket)>;
 
-/// What the new daemon has got. The old one has stopped, so from here on no error may be fatal.
+/// Everything that the new daemon has received. The old daemon has stopped, so from here on no
+/// error may be fatal.
 pub(super) struct Inheritance {
     pub cluster: Cluster,
     pub state: SavedState,
@@ -476,7 +486,8 @@ async fn receive_estate(
     Ok(inheritance)
 }
 
-/// Passes on a failure of the start, unless the daemon has inherited guests.
+/// Returns the result of a startup step. After an upgrade, an error is only logged, because exiting
+/// would cut off the inherited guests.
 pub(super) fn unless_inherited(is_upgrade: bool, said: Result<()>) -> Result<()> {
     if is_upgrade && let Err(error) = &said {
         tracing::warn!(target: "controlpath", error = error.chain(), "a step after the upgrade failed");

@@ -1,8 +1,9 @@
 //! The processes that use a socket. The state file keeps them for the next daemon.
 //!
-//! Over NBD, QEMU reconnects only at its guest's next IO. So after a restart or a growth, a running
-//! VM may have no connection for hours. Invariants: a process uses the socket until it closes its
-//! last connection itself, or exits. An exclusive NBD socket has one user at a time.
+//! Over NBD, QEMU reconnects only at its guest's next IO, so after a daemon restart or a resize, a
+//! running VM may have no connection for hours. Invariants: a process counts as a user of the
+//! socket until it closes its last connection itself, or exits. An exclusive NBD socket has one
+//! user at a time.
 
 use super::guests::Guest;
 use super::running::SocketStats;
@@ -17,9 +18,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 const SETTLE_INTERVAL: Duration = Duration::from_millis(20);
-/// For the server to notice a connection that was closed just now.
+/// Polls to wait while the process is alive, so that the server can notice a connection that was
+/// just closed.
 const SETTLE_POLLS_LIVE: u32 = 10;
-/// For the requests of a process that has exited.
+/// Polls to wait for the requests of a process that has exited.
 const SETTLE_POLLS_MAX: u32 = 250;
 
 /// The mark of all processes on other hosts or in other pid namespaces.
@@ -29,9 +31,9 @@ fn unseen() -> String {
 
 #[derive(Debug, Default)]
 struct UserProcess {
-    /// From [`process::mark`] or [`unseen`]; `None` if it had exited when it was looked at.
+    /// From [`process::mark`] or [`unseen`]; `None` if the process had already exited.
     mark: Option<String>,
-    /// Over NBD.
+    /// Number of open NBD connections.
     connections: usize,
 }
 
@@ -56,19 +58,21 @@ pub(crate) struct SocketUsers {
     /// For a mapping: this record exists as long as the kernel's device, which is the only user.
     device: Option<ServedRecord>,
     pub(super) is_exclusive: bool,
-    /// The pid of its VM's QEMU. A writable disk waits for that after a restart or an unplug.
+    /// The pid of the VM's QEMU. A writable disk stays reserved for it after a daemon restart or an
+    /// unplug.
     reserved_for: Arc<OnceLock<u32>>,
-    /// The VMs that the socket is for. Empty if it is also for others.
+    /// The VMs whose QEMUs may connect. Empty if any process may.
     invited: Mutex<Vec<Guest>>,
-    /// The last process that was not the QEMU of any of them.
+    /// The last process that was rejected for not being one of those QEMUs, so that it is logged
+    /// only once.
     stranger: Mutex<Option<u32>>,
-    /// The last process that was turned away from the present user.
+    /// The last process that was rejected because another process uses the socket.
     rival: Mutex<Option<u32>>,
     pub(super) changed: Notify,
 }
 
 impl SocketUsers {
-    /// From the [`SocketUsers::marks`] of the last daemon.
+    /// Restores the users from the previous daemon's [`SocketUsers::marks`].
     pub(super) fn new(marks: &[String], device: Option<ServedRecord>) -> Self {
         let entry = |mark: &String| {
             let user = UserProcess { mark: Some(mark.clone()), connections: 0 };
@@ -81,13 +85,13 @@ impl SocketUsers {
         self.processes.lock().values().filter_map(|user| user.mark.clone()).collect()
     }
 
-    /// Restricts the socket to the QEMUs of these VMs, or with none lifts the restriction.
+    /// Restricts the socket to the QEMUs of these VMs. An empty list lifts the restriction.
     pub(super) fn invite(&self, guests: Vec<Guest>) {
         *self.invited.lock() = guests;
     }
 
     /// Whether a process may connect at all. All QEMUs of a host run as the same user, so the
-    /// socket's permissions do not keep one of them from the disks of another.
+    /// socket's permissions cannot keep one QEMU away from another's disks.
     pub(super) fn admits(&self, pid: u32) -> bool {
         let invited = self.invited.lock();
         let is_admitted = invited.is_empty() || invited.iter().any(|guest| guest.may_be(pid));
@@ -114,7 +118,8 @@ impl SocketUsers {
         self.is_exclusive && present.chain(self.reserved_for.get()).any(|other| *other != pid)
     }
 
-    /// Notes a process, unless it is kept out. A vhost-user server counts its connections itself.
+    /// Records a process with `connections` more connections. Returns false if another user
+    /// excludes it. For vhost-user the count is 0, because that server counts its own connections.
     fn add(&self, pid: u32, connections: usize) -> bool {
         let mut processes = self.processes.lock();
         if self.keeps_out(&processes, pid) {
@@ -132,7 +137,7 @@ impl SocketUsers {
         true
     }
 
-    /// Says that a second process was turned away, until the first one leaves.
+    /// A message if a second process was turned away, until the first one leaves.
     pub(super) fn rival_notice(&self) -> Option<String> {
         let pid = (*self.rival.lock())?;
         let present = self.processes.lock().iter().find(|it| it.1.is_there()).map(|it| *it.0);
@@ -143,12 +148,13 @@ impl SocketUsers {
         ))
     }
 
-    /// Whether one is known to be there.
+    /// Whether any user is connected or known to be running.
     pub(super) fn any(&self) -> bool {
         self.processes.lock().values().any(UserProcess::is_there)
     }
 
-    /// Whether one is there or may come back. `stats` are those of the socket's server, if it runs.
+    /// Whether any user is connected or may reconnect. `stats` are those of the socket's server, if
+    /// it runs.
     pub(crate) fn are_expected(&self, stats: Option<&SocketStats>) -> bool {
         match (&self.device, stats.and_then(SocketStats::vhost_user)) {
             (Some(record), _) => !matches!(record.read(), Ok(None)),
@@ -157,8 +163,8 @@ impl SocketUsers {
         }
     }
 
-    /// Gives connections that are closing the time to end. One that outlives its process for long
-    /// was passed on to another.
+    /// Waits briefly for closing connections to end. A connection that stays open long after its
+    /// process has exited was passed on to another process.
     pub(crate) async fn settle(&self, stats: Option<&SocketStats>) {
         for poll in 0..SETTLE_POLLS_MAX {
             let may_end = |user: &UserProcess| poll < SETTLE_POLLS_LIVE || !user.may_run();

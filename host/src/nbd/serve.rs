@@ -49,9 +49,10 @@ pub trait NbdLauncher {
 pub struct NbdServeConfig {
     /// What to export.
     pub volumes: Vec<VolumeRef>,
-    /// Whom they are for; `None` for a tool.
+    /// The owner that the volumes are attached for; `None` for a tool.
     pub owner: Option<Owner>,
-    /// A folder that remembers which disks the names have meant, also after a reboot.
+    /// A folder of disk pins, which record the disks that the names first referred to, even across
+    /// reboots.
     pub pin_dir: Option<PathBuf>,
     /// The client of the single volume is a kernel device, whose caches outlive this server. Refuse
     /// the volume if it has changed since the last server on the socket.
@@ -118,7 +119,8 @@ impl NbdServeConfig {
             protocol: Protocol::Nbd,
             read_only: self.read_only || name.snapshot.is_some(),
             incoming: self.incoming,
-            // An export has no socket of its own, so its name stands for one.
+            // An export has no socket of its own, so its name serves as the key in the attachment
+            // table.
             ..Spec::named(name, name.to_string().into())
         };
         let specs = self.volumes.iter().map(spec).collect();
@@ -215,7 +217,8 @@ async fn serve(launcher: &dyn NbdLauncher, config: &NbdServeConfig) -> Result<()
         Ok(()) => exports.serve(launcher, listening, &mut signals).await,
         Err(error) => Err(exports.with_advice(error)),
     };
-    // An interrupted `ogee volume map` leaves no device, so no `unmap` would ever end a hold.
+    // Forget the record if no device ever connected. An interrupted `ogee volume map` leaves no
+    // device, so no `unmap` would ever release the volume.
     if let Some(record) = config.record().filter(|_| !had_device && stats.now().connections == 0) {
         record.forget()?;
     }
@@ -237,8 +240,8 @@ struct Exports<'a> {
 }
 
 impl Exports<'_> {
-    /// Steals at most one volume from a running client, and does so last: if a later attach failed,
-    /// that client would have lost its disk for nothing.
+    /// Attaches all volumes. Steals at most one volume from a running client, and does so last: if
+    /// a later attach failed, that client would have lost its disk for nothing.
     async fn attach_all(&mut self) -> Result<()> {
         let mut free = vec![];
         let mut in_use = vec![];
@@ -247,7 +250,7 @@ impl Exports<'_> {
             if takes { &mut in_use } else { &mut free }.push(index);
         }
         if in_use.len() > 1 {
-            // Their clients may be dead.
+            // Try them all without stealing first, because their clients may be dead.
             free.append(&mut in_use);
         }
         for index in free {
@@ -272,7 +275,7 @@ impl Exports<'_> {
         let device = record.as_ref().map_or(Ok(None), ServedRecord::read)?;
         let request =
             OpenRequest { steal, owner: self.config.owner.clone(), boot: None, migrations: 0 };
-        // The server of an existing device only resumes.
+        // The server of an existing device may only resume its holder, never attach anew.
         let request = device.is_none().then_some(&request);
         let export = attachment.export(&self.daemon.context, request).await?;
         let now = VolumeVersion::attached(export.device.first_attach().attach_info());
@@ -286,7 +289,8 @@ impl Exports<'_> {
     fn with_advice(&self, error: HostError) -> HostError {
         match (&error, self.config.record()) {
             (HostError::ChangedSinceServed { .. }, Some(record)) => {
-                // Only `ogee volume mapped` reads the marker, and the next server tries again.
+                // Ignore a failure: only `ogee volume mapped` reads the marker, and the next server
+                // tries again.
                 let _ = std::fs::write(record.marker, "");
                 HostError::OutdatedDevice { name: self.config.volumes[0].clone() }
             }

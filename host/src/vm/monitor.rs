@@ -38,7 +38,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// While a guest is frozen, the monitor must learn quickly that it may be thawed.
 const FREEZE_REPORT_INTERVAL: Duration = Duration::from_millis(100);
-/// How often a host examines whether it could run a VM, if it could and if it could not.
+/// How often a host checks whether it could run a VM: after a successful check, and after a failed
+/// one.
 const EXAMINE_INTERVALS: [Duration; 2] = [Duration::from_secs(300), Duration::from_secs(20)];
 
 /// What the monitor reports about its host.
@@ -48,7 +49,7 @@ pub struct HostSurvey {
     pub name: String,
     /// Changes whenever the host boots.
     pub boot: String,
-    /// What is left for further guests.
+    /// Memory available for further guests.
     pub free_memory_bytes: u64,
     /// Whether the host takes no VMs.
     pub is_drained: bool,
@@ -80,7 +81,8 @@ pub enum GuestSignal {
     Destroy,
 }
 
-/// The host on which the monitor runs. No method may block its thread. Errors are texts for people.
+/// The host on which the monitor runs. No method may block its thread. Errors are human-readable
+/// messages.
 #[expect(async_fn_in_trait, reason = "the monitor runs on one thread")]
 pub trait Hypervisor {
     /// A guest whose file systems are frozen. Dropping it must thaw them.
@@ -94,7 +96,7 @@ pub trait Hypervisor {
     fn guests(&self) -> Vec<LocalGuest>;
     /// Sends a signal to a guest, unless that has ended.
     fn signal(&self, guest: &LocalGuest, signal: GuestSignal);
-    /// Keeps `memory` for the next monitor in this boot of the host.
+    /// Saves `memory` for the next monitor process in this boot of the host.
     fn remember(&self, memory: &MonitorMemory);
     /// The client id of the host daemon, if that answers promptly.
     async fn client(&self) -> Option<u64>;
@@ -114,7 +116,7 @@ pub trait Hypervisor {
     async fn thaw(&self, frozen: Self::Frozen) -> Result<bool, String>;
 }
 
-/// What a monitor must know even if it starts while its host is cut off.
+/// The monitor's persistent state, which it needs even if it starts while its host is cut off.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MonitorMemory {
     client: u64,
@@ -126,11 +128,12 @@ pub struct MonitorMemory {
 struct WatchedVm {
     uuid: String,
     state_disk: String,
-    /// If not, the VM is only remembered until its guest is no longer suspended.
+    /// Whether the VM may be restarted on another host. An unprotected VM is remembered only while
+    /// its guest is suspended.
     is_protected: bool,
     lease: Option<Lease>,
-    /// The attempt that has ended here, or 0 for a destroyed guest, and what to tell the MDS if the
-    /// VM has no guest.
+    /// The restart attempt that has ended here (0 for a destroyed guest), and the failure to report
+    /// to the MDS while the VM has no guest.
     ended: Option<(u64, String)>,
 }
 
@@ -143,7 +146,8 @@ struct Lease {
 }
 
 impl WatchedVm {
-    /// The UUID alone is not enough, because a tenant can give its VM the UUID of another.
+    /// Finds this VM's guest. The UUID alone is not enough, because a tenant can give its VM the
+    /// UUID of another VM.
     fn guest<'g>(&self, guests: &'g [LocalGuest]) -> Option<&'g LocalGuest> {
         guests.iter().find(|guest| guest.uuid == self.uuid && guest.state_disk == self.state_disk)
     }
@@ -208,7 +212,7 @@ impl<H: Hypervisor> Monitor<H> {
         }
     }
 
-    /// Changes the memory, and has the host keep it if it is different afterwards.
+    /// Applies `change` to the monitor's state, and saves the state if it has changed.
     fn change<T>(&self, change: impl FnOnce(&mut MonitorMemory) -> T) -> T {
         let mut memory = self.memory.borrow_mut();
         let before = memory.clone();
@@ -236,8 +240,8 @@ impl<H: Hypervisor> Monitor<H> {
                     vm.lease = None;
                     return vm.is_protected;
                 };
-                // The disks of a new guest have just been opened, which is as good as a
-                // confirmation.
+                // A new guest starts with a short lease, because opening its disks has just
+                // confirmed that it has them.
                 let first =
                     Lease { process: guest.process, expires: now + SHORT_LEASE, is_suspended: false };
                 let lease = vm.lease.filter(|lease| lease.process == guest.process).unwrap_or(first);
@@ -253,7 +257,8 @@ impl<H: Hypervisor> Monitor<H> {
                 vm.is_protected || has_expired
             });
         });
-        // Only now, so that the next monitor knows which guests it must resume.
+        // Suspend only after the state is saved, so that the next monitor knows which guests it
+        // must resume.
         to_suspend.into_iter().for_each(|guest| self.host.signal(guest, GuestSignal::Suspend));
     }
 
@@ -395,7 +400,7 @@ impl<H: Hypervisor> Monitor<H> {
         }
     }
 
-    /// Begins each restart and each freeze once.
+    /// Starts each ordered restart and freeze exactly once.
     async fn carry_out_orders(&self) -> Infallible {
         let mut orders = self.orders.subscribe();
         let mut jobs = FuturesUnordered::new();
@@ -455,7 +460,8 @@ impl<H: Hypervisor> Monitor<H> {
         if !self.is_ordered(vm) {
             return Err("the restart was cancelled".to_owned());
         }
-        // Otherwise the wait proves nothing, because another guest may have run in the meantime.
+        // Confirm that we still have the disks, with one retry. Otherwise the wait proves nothing,
+        // because another guest may have taken them in the meantime.
         if !self.host.confirm(&vm.uuid).await && !self.host.confirm(&vm.uuid).await {
             return Err(
                 "the cluster does not confirm that this host still has the disks".to_owned()

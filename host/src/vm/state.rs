@@ -37,7 +37,7 @@ const WRITE_ALIGNMENT: usize = 4096;
 pub struct VmState {
     /// libvirt's XML of the persistent domain, including console passwords.
     pub definition: String,
-    /// Random. It changes whenever the definition does.
+    /// A random id that changes whenever the definition does.
     pub definition_id: u64,
     /// The file with the UEFI variables.
     pub nvram: Option<Vec<u8>>,
@@ -69,8 +69,8 @@ pub struct StoredState {
     pub state: VmState,
     /// Its identity.
     pub version: StateVersion,
-    /// Whether it has come from a snapshot, a backup or a mirror since it was written. The VM's
-    /// disks have then probably gone back in time.
+    /// Whether the state was restored from a snapshot, a backup or a mirror since it was written.
+    /// The VM's disks have then probably been rolled back too.
     pub is_rewound: bool,
     sequence: u64,
 }

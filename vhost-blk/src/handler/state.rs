@@ -18,7 +18,8 @@ use vhost_user_backend::VringT;
 use virtio_queue::QueueT;
 use vm_memory::{GuestAddress, GuestAddressSpace, GuestMemoryBackend, MmapRegion};
 
-/// The descriptors of a state. Each `usize` below is an index into them.
+/// The file descriptors that accompany an exported state. Each `usize` field below is an index into
+/// this list.
 #[derive(Debug, Default)]
 pub(crate) struct Files(pub(crate) Vec<OwnedFd>);
 
@@ -79,7 +80,8 @@ struct QueueState {
     err: Option<usize>,
 }
 
-/// A front end's negotiated state and ring positions. The next version of Ogee reads this.
+/// A front end's negotiated state and ring positions. The next version of Ogee reads this during a
+/// live upgrade, so the format must stay compatible.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct FrontEndState {
     pub(crate) stream: usize,

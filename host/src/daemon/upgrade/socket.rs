@@ -1,4 +1,4 @@
-//! One volume's socket on its way from one daemon to the next.
+//! The state of one volume's socket, as it is passed from one daemon to the next.
 
 use super::UpgradeError;
 use super::wire::Wire;
@@ -23,7 +23,7 @@ pub(crate) struct DiskFacts {
     pub generation: u64,
     pub is_fenced: bool,
     pub identity: Identity,
-    /// NBD clients have chosen their contexts by the place in this list.
+    /// The order must be preserved, because NBD clients have selected contexts by their position.
     contexts: Vec<(String, LayerId, VolumeSeq)>,
 }
 
@@ -59,7 +59,7 @@ impl DiskFacts {
     }
 }
 
-/// A listener and its connections, which nobody serves.
+/// A listener and its connections while no server is serving them.
 #[derive(Debug)]
 pub(crate) enum FrozenSocket {
     VhostUser(ServerState, Vec<OwnedFd>),
@@ -71,7 +71,7 @@ pub(crate) enum FrozenSocket {
 pub(crate) enum SocketHolder {
     VhostUser(ogee_vhost_blk::Freezer),
     Nbd(ogee_nbd::Freezer),
-    /// They came from the last daemon, and wait for the attach.
+    /// The connections came from the previous daemon, and are waiting for the volume's attach.
     Inherited(Arc<FrozenSocket>),
 }
 
@@ -79,7 +79,7 @@ pub(crate) enum SocketHolder {
 pub(super) type ThawGuard = Box<dyn Send>;
 
 impl SocketHolder {
-    /// `None` if the server has ended.
+    /// Freezes the socket's server. Returns `None` if the server has ended.
     pub(super) async fn freeze(
         self,
         limit: Duration,

@@ -1,5 +1,5 @@
-//! The files of a mapping, by default in `/run/ogee/nbd`, and what `ogee volume mapped` makes of
-//! them.
+//! The files of a mapping, by default in `/run/ogee/nbd`, and the status that `ogee volume mapped`
+//! derives from them.
 //!
 //! ```text
 //! DIR/NAME.sock          the server's socket
@@ -49,7 +49,7 @@ pub struct MappingFiles {
 pub struct MappingRecord {
     /// The volume's name when it was mapped.
     pub volume: String,
-    /// What the device is; `None` until a server has said so.
+    /// The mapped disk; `None` until a server has reported it.
     pub disk: Option<DiskId>,
     /// The `N` of `/dev/nbdN`.
     pub index: u32,

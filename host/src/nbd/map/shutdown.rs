@@ -1,5 +1,5 @@
-//! Takes mappings down when a host with systemd shuts down. Left alone, systemd ends the server and
-//! the network first and unmounts afterwards, and the kernel then waits for ever.
+//! Takes mappings down when a host with systemd shuts down. Without this, systemd stops the server
+//! and the network first and unmounts afterwards, and the kernel then waits forever.
 //!
 //! Three parts prevent that:
 //! - A supervisor runs in a scope that systemd does not stop ([`scoped_command`]).
@@ -8,7 +8,7 @@
 //! - `ogee-nbd-watchdog.service` disconnects devices that do not answer ([`watch_at_shutdown`]). It
 //!   is a unit of its own because it must act earlier: such a device also blocks its users' stop.
 //!
-//! Invariants: a device that answers is written back before it is disconnected, also if it is busy.
+//! Invariants: a device that responds is flushed before it is disconnected, even if it is busy.
 //! Nothing happens unless the host is shutting down, so a restart of these units is harmless.
 
 use super::child;
@@ -28,7 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A command that runs `program` outside the caller's login session or service. Returns `None`
 /// without systemd, as in a container, and for a folder that the units do not look at.
 pub(super) fn scoped_command(files: &MappingFiles, program: &Path) -> Option<Command> {
-    // A container may see the host's /run. Its process ids would name outsiders there.
+    // Check process 1 rather than /run. A container may see the host's /run, and its process ids
+    // would then refer to unrelated processes on the host.
     let has_systemd = std::fs::read("/proc/1/comm").is_ok_and(|name| name == b"systemd\n");
     if !has_systemd || files.dir() != Path::new(DIR_DEFAULT) {
         return None;
@@ -42,7 +43,8 @@ pub(super) fn scoped_command(files: &MappingFiles, program: &Path) -> Option<Com
         command.arg(program);
         command
     };
-    // A container may also see the host's processes, and still be unable to call its systemd.
+    // Test that systemd-run works, because a container may see the host's processes and still be
+    // unable to call its systemd.
     let works = scoped().arg("--version").output().is_ok_and(|done| done.status.success());
     works.then(scoped)
 }
@@ -60,7 +62,7 @@ pub fn unmap_at_shutdown(limit: Duration) -> Result<()> {
             let Err(error) = take_down(files, record, false) else { break };
             if start.elapsed() >= limit {
                 tracing::warn!(volume = record.volume, "unmapping by force: {}", error.chain());
-                // This also reaches mounts of other namespaces, and lazily unmounted ones.
+                // A global sync also flushes mounts in other namespaces, and lazily unmounted ones.
                 rustix::fs::sync();
                 let device = File::open(device_path(record.index));
                 if let Err(error) = device.and_then(|device| device.sync_all()) {
@@ -104,7 +106,8 @@ pub fn watch_at_shutdown(limit: Duration) -> Result<()> {
         let mut last_progress = clock::now();
         while let Some(record) = files.record().filter(MappingRecord::is_attached) {
             let requests = System::default().requests(record.index);
-            // The kernel does not count requests that wait for a connection.
+            // The kernel does not count requests that wait for a connection, so the device is idle
+            // only if it also has a live connection and a server.
             let is_idle =
                 requests.in_flight == 0 && record.live > 0 && child::find_server(files).is_some();
             if is_idle || requests.completed != completed {
@@ -119,13 +122,15 @@ pub fn watch_at_shutdown(limit: Duration) -> Result<()> {
     })
 }
 
-/// Leaves the volume as a power cut would.
+/// Kills the mapping's processes and disconnects its device. Unwritten data is lost, as in a power
+/// cut.
 fn abandon(files: &MappingFiles, record: &MappingRecord) -> Result<()> {
     tracing::warn!(volume = record.volume, "the device does not answer; unwritten data is lost");
     if let Some(supervisor) = child::find_supervisor(record.supervisor_pid, &record.volume) {
         supervisor.kill()?;
     }
-    // The kernel sends a last request when it disconnects, which would wait on a full socket.
+    // Kill the server first. The kernel sends a last request when it disconnects, which would block
+    // on a full socket.
     if let Some(server) = child::find_server(files) {
         server.kill()?;
     }
@@ -135,7 +140,8 @@ fn abandon(files: &MappingFiles, record: &MappingRecord) -> Result<()> {
     Ok(())
 }
 
-/// If the host is shutting down, runs `work` for all mappings at once, so limits do not add up.
+/// If the host is shutting down, runs `work` for all mappings concurrently, so that their timeouts
+/// do not add up.
 fn for_each_mapping(
     work: impl Fn(&MappingFiles, &MappingRecord) -> Result<()> + Sync,
 ) -> Result<()> {

@@ -96,7 +96,8 @@ struct Supervisor<'a> {
     /// Sockets that the kernel took and that have not hung up.
     live: Vec<UnixStream>,
     saved: Option<MappingRecord>,
-    /// As the server has reported it. Its state file keeps the disk for the next one.
+    /// The mapped disk, as the server has reported it. The server's state file keeps the next
+    /// server on the same disk.
     disk: Option<DiskId>,
     _lock: File,
 }
@@ -162,7 +163,7 @@ impl Supervisor<'_> {
             }
             self.kernel.check_permission().map_err(HostError::Kernel)?;
         }
-        // A new device has no caches.
+        // A new device has no caches, so the record of the previous device does not apply.
         ServedRecord::beside(&self.plan.files.socket()).forget()?;
         let Some(server) = self.start_server(steal)? else { return Ok(None) };
         self.server = Some(server);
@@ -197,8 +198,8 @@ impl Supervisor<'_> {
         connected.or_failure("connect the kernel")
     }
 
-    /// `has` is the block size of an attached device. It overrides the options, because a file
-    /// system may be mounted.
+    /// Builds the kernel's attach options. `has` is the block size of an already attached device.
+    /// It overrides the configured size, because a file system may be mounted.
     fn attach_options<'b>(
         &self,
         server: Negotiated,
@@ -282,8 +283,8 @@ impl Supervisor<'_> {
         Ok(Some(size_bytes))
     }
 
-    /// Waits for a stop request, server exit, hangup, new size or timeout, and forgets whatever
-    /// died. Says why the supervisor must end, if it must.
+    /// Waits for a stop request, server exit, hangup, new size or timeout, and removes dead sockets
+    /// and a dead server. Returns the reason if the supervisor must exit.
     fn wait(
         &mut self,
         index: u32,
@@ -407,7 +408,7 @@ pub struct MappingOptions {
     pub dead_timeout: Option<u64>,
     /// The id of the claim that owns the volume. Without one, the owner is [`this_host`].
     pub claim: Option<String>,
-    /// What people call that claim.
+    /// The human-readable name of that claim.
     pub claim_name: Option<String>,
 }
 

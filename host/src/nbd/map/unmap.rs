@@ -19,7 +19,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// How often to check a device that a process has open. udev briefly opens every new device.
+/// How many times to check a device that a process has open. udev briefly opens every new device.
 const POLLS_MAX: u32 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -78,7 +78,7 @@ pub(super) fn take_down(files: &MappingFiles, record: &MappingRecord, force: boo
         let mut kernel = KernelNbd::open().map_err(HostError::Kernel)?;
         kernel.disconnect(record.index).map_err(HostError::Kernel)?;
     }
-    // The last close lets the kernel forget size and name.
+    // Close the device, because the kernel forgets its size and name only at the last close.
     drop(held);
     child::release_volume(files)?;
     files.forget();
