@@ -325,6 +325,9 @@ impl LazyBackup {
             if received_bytes > before {
                 at.cluster.backlog.note_progress();
                 *self.silent_since.lock() = None;
+            } else {
+                // The repository may also hang in the middle of an answer.
+                self.silent_since.lock().get_or_insert_with(clock::now);
             }
             if self.restore_status(at, clock::now() - LAZY_ASK_EVERY).await?
                 == RestoreStatus::Complete

@@ -399,6 +399,23 @@ async fn io_waits_for_a_repository_that_does_not_answer() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_repository_that_hangs_in_the_middle_of_an_answer_is_noticed() {
+    let (f, repo) = lazy(|_| ()).await;
+    let v = f.open().await;
+    map(&v, None).await;
+    repo.store().hangs = true;
+    let stall = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        repo.store().received_bytes += 1;
+        tokio::time::sleep(Duration::from_secs(10)).await;
+    };
+    tokio::select! {
+        _ = v.read(2 * BLOCK, 4096) => panic!("the read has not waited"),
+        () = stall => assert!(v.misses_backup(Duration::from_secs(5))),
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_damaged_block_is_an_error_of_its_read_and_never_data() {
     let (f, repo) = lazy(|_| ()).await;
     let v = f.open().await;
