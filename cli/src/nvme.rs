@@ -234,7 +234,7 @@ fn device(export: &NvmeExportInfo) -> String {
 }
 
 fn no_host(name: &str) -> String {
-    format!("no host may connect yet; type: ogee nvme allow {name} --nqn NQN")
+    format!("no host may connect yet; run: ogee nvme allow {name} --nqn NQN")
 }
 
 fn only_host(export: &NvmeExportInfo) -> Result<String> {

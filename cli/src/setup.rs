@@ -178,9 +178,8 @@ fn text(report: &SetupReport) -> String {
         lines.push("for a link that signs you in to the web console: ogee access login".to_owned());
     }
     if report.new_mds {
-        lines.push(
-            "let all hosts with old disks join; then type: ogee admin mds recover".to_owned(),
-        );
+        lines
+            .push("let all hosts with old disks join; then run: ogee admin mds recover".to_owned());
     }
     lines.join("\n")
 }
@@ -221,7 +220,7 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
     }
     if metrics.is_some() {
         return Err(fail::usage(
-            "for the storage daemons, type: ogee cluster metrics on (or off); for ogee-host and \
+            "for the storage daemons, run: ogee cluster metrics on (or off); for ogee-host and \
              ogee-snapclone, add --client",
         ));
     }

@@ -350,7 +350,7 @@ pub async fn remove_disk(root: &Path, dir: &Path) -> Result<PathBuf> {
         cluster::wait_until_spare(
             root,
             &[&config.listen],
-            &format!("first type: systemctl stop {unit}"),
+            &format!("first run: systemctl stop {unit}"),
         )
         .await?;
         systemctl("disable --now", &unit)?;

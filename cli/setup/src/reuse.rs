@@ -59,7 +59,7 @@ pub(crate) async fn check(
         if (plan.is_new_host || is_named) && path.metadata().is_ok_and(|found| found.uid() != user)
         {
             return Err(fail::conflict(format!(
-                "{shown} belongs to another user; first type: chown -R {USER}: {shown}"
+                "{shown} belongs to another user; first run: chown -R {USER}: {shown}"
             )));
         }
     }
@@ -69,7 +69,7 @@ pub(crate) async fn check(
     refuse_running(request, plan, &old_nodes).await?;
     if has_mds_data {
         return Err(fail::conflict(format!(
-            "{0} holds an MDS node; if its MDS has lost the majority permanently, first type: mv -T \
+            "{0} holds an MDS node; if its MDS has lost the majority permanently, first run: mv -T \
              {0} {0}.old",
             plan.mds_dir.display()
         )));

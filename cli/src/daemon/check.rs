@@ -93,7 +93,7 @@ fn worst_finding(report: &CheckReport) -> Option<String> {
         Some(format!("the allocation bitmap is wrong; {next}"))
     } else {
         let pages = report.bad_pages + report.marked_pages;
-        let next = "start the chunkserver, then type: ogee disk scrub start --wait";
+        let next = "start the chunkserver, then run: ogee disk scrub start --wait";
         (pages > 0)
             .then(|| format!("{} to repair from other replicas; {next}", counted(pages, "page")))
     }

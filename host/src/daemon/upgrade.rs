@@ -88,10 +88,10 @@ pub enum UpgradeError {
     )]
     OtherGateway { name: String, addr: SocketAddr },
     #[error(
-        "the other daemon belongs to user {uid}; run as that user, or type: systemctl reload ogee-host"
+        "the other daemon belongs to user {uid}; run as that user, or run: systemctl reload ogee-host"
     )]
     OtherUser { uid: u32 },
-    #[error("systemd runs it; type: systemctl reload ogee-host")]
+    #[error("systemd runs it; run: systemctl reload ogee-host")]
     OutsideUnit,
     #[error("the other daemon has ended or given up; see its log")]
     Closed,

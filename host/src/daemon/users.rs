@@ -65,7 +65,7 @@ pub(crate) struct SocketUsers {
     invited: Mutex<Vec<Guest>>,
     /// The last process that was rejected for not being one of those QEMUs, so that it is logged
     /// only once.
-    stranger: Mutex<Option<u32>>,
+    last_uninvited: Mutex<Option<u32>>,
     /// The last process that was rejected because another process uses the socket.
     rival: Mutex<Option<u32>>,
     pub(super) changed: Notify,
@@ -95,7 +95,7 @@ impl SocketUsers {
     pub(super) fn admits(&self, pid: u32) -> bool {
         let invited = self.invited.lock();
         let is_admitted = invited.is_empty() || invited.iter().any(|guest| guest.may_be(pid));
-        if !is_admitted && self.stranger.lock().replace(pid) != Some(pid) {
+        if !is_admitted && self.last_uninvited.lock().replace(pid) != Some(pid) {
             let vm = &invited[0].owner;
             tracing::warn!(target: "controlpath", "process {pid} was turned away from a disk of {vm}, because it is not its QEMU");
         }

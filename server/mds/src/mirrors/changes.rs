@@ -206,7 +206,7 @@ impl Case<'_> {
             return Ok(Verdict::Change(Some(entry.point)));
         }
         if peer.is_paused {
-            return Err(refusal(format!("lacks writes; type: ogee peer set {name} --resume")));
+            return Err(refusal(format!("lacks writes; run: ogee peer set {name} --resume")));
         }
         Ok(self.waits_for_sync(link))
     }

@@ -72,7 +72,7 @@ enum RegistrationRefusal {
     DeclaredLost { command: String },
     #[error(
         "it is missing, and the cluster has no disk at this address. If its disk has moved or was \
-         removed, type: ogee setup --remove-disk {dir}; otherwise mount it, and type: ogee setup \
+         removed, run: ogee setup --remove-disk {dir}; otherwise mount it, and run: ogee setup \
          --disk MOUNT_POINT --start"
     )]
     Gone { dir: String },

@@ -22,7 +22,7 @@ pub enum PeerRefusal {
     OtherCluster(String),
     #[error("the token was used or has expired, or the keys are revoked")]
     UnknownKey,
-    #[error("no snapclone runs; on each storage host, type: systemctl enable --now ogee-snapclone")]
+    #[error("no snapclone runs; on each storage host, run: systemctl enable --now ogee-snapclone")]
     NoWorker,
 }
 
