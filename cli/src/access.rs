@@ -50,19 +50,19 @@ pub(crate) enum AccessCommand {
     /// List the invitations that can still be used
     #[command(after_help = "Example:\n  ogee access invitations")]
     Invitations,
-    /// Make an invitation void
+    /// Cancel an invitation, so that its token no longer works
     #[command(
         after_help = "Examples:\n  ogee access cancel 5d0c6f1e9a2b7c34\n  ogee access cancel --all"
     )]
     Cancel {
-        /// From: ogee access invitations
+        /// The invitation's id; see: ogee access invitations
         #[arg(required_unless_present = "all")]
         id: Option<String>,
-        /// All of them, and the tokens that ogee setup has printed
+        /// Cancel all invitations, including the tokens that ogee setup has printed
         #[arg(long, conflicts_with = "id")]
         all: bool,
     },
-    /// Get a certificate for a token
+    /// Join a cluster with an invitation token, and store the certificate
     #[command(
         after_help = "Examples:\n  ogee access join ogee1.AQ4xMC4w\n  ogee access join - --out \
          ~/.ogee"
@@ -70,30 +70,30 @@ pub(crate) enum AccessCommand {
     Join {
         /// From ogee access invite; - reads it from standard input
         token: String,
-        /// Put it into this folder, and leave /etc/ogee alone
+        /// Store the certificate in this folder, without changing /etc/ogee
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
         /// Use this folder as the system root
         #[arg(long, value_name = "DIR", default_value = "/", hide = true)]
         root: PathBuf,
     },
-    /// List who has joined, and the days that their certificates have left
+    /// List the hosts and users that have joined, and when their certificates expire
     #[command(after_help = "Example:\n  ogee access ls --json")]
     Ls,
     /// Manage groups of hypervisors, to which volumes can be assigned
     #[command(subcommand, after_help = GROUP_EXAMPLES)]
     Group(GroupCommand),
-    /// Lock a name out permanently, and close its connections; guests there lose their disks
+    /// Revoke a host's or user's access permanently and disconnect it; its guests lose their disks
     #[command(after_help = "Example:\n  ogee access revoke hv1")]
     Revoke {
         /// The name, without its role
         #[arg(value_parser = names::plain)]
         name: String,
-        /// Also a name that is not listed, such as that of a REST token
+        /// Revoke the name even if it is not listed, such as the name of a REST token
         #[arg(long)]
         unlisted: bool,
-        /// Also all who joined by its invitations, and by theirs. Run it without this first: that
-        /// lists them
+        /// Also revoke everyone whom this name invited, directly or indirectly. To list them, first
+        /// run the command without this option
         #[arg(long)]
         with_invited: bool,
     },
@@ -121,7 +121,7 @@ pub(crate) enum GroupCommand {
     /// Let hosts attach all volumes of a group; the first host creates the group
     #[command(after_help = "Example:\n  ogee access group add kvm hv1 hv2")]
     Add(GroupArgs),
-    /// Remove hosts that use none of the group's volumes
+    /// Remove hosts from a group; they must not be using any of its volumes
     #[command(after_help = "Example:\n  ogee access group rm kvm hv1")]
     Rm(GroupArgs),
     /// List the groups and their hosts
@@ -134,7 +134,7 @@ pub(crate) struct GroupArgs {
     /// The group
     #[arg(value_parser = names::group)]
     group: String,
-    /// The names under which they have joined; see: ogee access ls
+    /// Host names as given when joining; see: ogee access ls
     #[arg(value_name = "HOST", required = true, value_parser = names::plain)]
     hosts: Vec<String>,
 }

@@ -21,7 +21,7 @@ pub(crate) enum AdminCommand {
         #[arg(long, value_name = "CHUNKSERVER:REPLICA", value_parser = orphans::parse)]
         delete: Option<(u32, u64)>,
     },
-    /// Give up chunkservers that never come back; copysets without a majority continue and may lose
+    /// Declare chunkservers permanently lost, so that copysets without a majority resume; may lose
     /// data
     #[command(
         after_help = "Examples:\n  ogee admin declare-lost 2 3 --dry-run   # which volumes would lose data\n  \

@@ -41,7 +41,7 @@ Exit codes:
   10  denied: by the certificate, its role or its tenant; or a volume's key is missing
 
 Errors are one line on standard error: `ogee: what: why`; with --json one object
-{\"error\":{\"kind\":..,\"exit_code\":..,\"message\":..}}. OGEE_LOG=debug shows what continues.
+{\"error\":{\"kind\":..,\"exit_code\":..,\"message\":..}}. OGEE_LOG=debug enables debug logging.
 
 Try it:
   ogee dev up
@@ -64,21 +64,21 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// A whole cluster on this machine: up, status, down, destroy
+    /// Run a development cluster on this machine
     #[command(subcommand)]
     Dev(dev::DevCommand),
     /// Configure this host for a cluster and start its daemons
     #[command(after_help = setup::EXAMPLES)]
     Setup(setup::SetupArgs),
-    /// The cluster at a glance
+    /// Show the cluster's health, capacity and problems
     #[command(
         after_help = "Examples:\n  ogee status --mds 10.0.0.1:7000,10.0.0.2:7000\n  ogee status --exit-code || mail -s ogee admin@example.org"
     )]
     Status(cluster::StatusArgs),
-    /// When each problem began and ended, and what the cluster deleted by itself
+    /// Show the history of problems and automatic deletions
     #[command(after_help = "Examples:\n  ogee events\n  ogee events --after 120 --json")]
     Events(crate::events::EventsArgs),
-    /// The busiest and largest volumes, tenants, hosts and disks, live
+    /// Monitor the load and space usage of volumes, tenants, hosts and disks
     #[command(after_help = crate::top::HELP)]
     Top(crate::top::TopArgs),
     /// Rebalancing, upgrades, notifications and support bundles
@@ -123,7 +123,7 @@ pub(crate) enum Command {
     /// Export volumes over NVMe/TCP, to Linux hosts without Ogee's software
     #[command(subcommand, after_help = crate::nvme::EXAMPLES)]
     Nvme(crate::nvme::NvmeCommand),
-    /// Let hosts and people join, list them, and lock them out
+    /// Grant, list and revoke the access of hosts and users
     #[command(subcommand, after_help = access::EXAMPLES)]
     Access(access::AccessCommand),
     /// Tenants and their quotas
@@ -141,7 +141,7 @@ pub(crate) enum Command {
     /// Storage hosts: list them, prepare their maintenance, drain and remove them
     #[command(subcommand)]
     Host(cluster::hosts::HostCommand),
-    /// The other clusters with which this one mirrors volumes
+    /// Pair with other clusters for mirroring, and manage these peers
     #[command(subcommand)]
     Peer(Box<crate::mirror::peer::PeerCommand>),
 }

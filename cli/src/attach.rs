@@ -50,7 +50,8 @@ pub(crate) struct AttachArgs {
     /// The disk's name in that machine; by default the first free one of vda, vdb ...
     #[arg(long, value_name = "NAME", requires = "vm")]
     pub target: Option<String>,
-    /// Only serve it to that machine, and print its XML for virsh blockcopy or attach-device
+    /// Serve the volume without adding it to the VM, and print its XML for virsh blockcopy or
+    /// attach-device
     #[arg(long, requires = "vm")]
     pub serve_only: bool,
     /// Use NBD instead of vhost-user
@@ -87,7 +88,7 @@ pub(crate) struct SocketArgs {
     /// this host reboots, or after five minutes without a client
     #[arg(long, value_name = "NAME")]
     pub owner: Option<String>,
-    /// What identifies that machine for life; for libvirt: virsh domuuid NAME [default: its name]
+    /// The permanent id of the owning VM; for libvirt: virsh domuuid NAME [default: its name]
     #[arg(long, value_name = "UUID", requires = "owner")]
     pub owner_id: Option<String>,
     /// For vhost-user: the number of queues offered, ideally one per guest CPU

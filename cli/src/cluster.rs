@@ -37,7 +37,7 @@ pub(crate) enum ClusterCommand {
         #[arg(long = "wait")]
         watch: bool,
     },
-    /// Volumes that an outage hits: their IO waits, or the next failure would stop it
+    /// List the volumes whose IO is stalled, or would stall after one more failure
     #[command(after_help = "Example:\n  ogee cluster outage")]
     Outage,
     /// Check whether daemons can be stopped temporarily; exits with 4 if guests would stall
@@ -50,7 +50,7 @@ pub(crate) enum ClusterCommand {
     /// Show how replicas are spread over the disks; the cluster balances them automatically
     #[command(
         after_help = "Examples:\n  ogee cluster rebalance            # shares, and what is still to move\n  \
-        ogee cluster rebalance --pause    # move nothing but what is lost\n  \
+        ogee cluster rebalance --pause    # only rebuild lost replicas\n  \
         ogee cluster rebalance --resume --bandwidth 50MiB --wait"
     )]
     Rebalance(RebalanceArgs),
@@ -60,7 +60,7 @@ pub(crate) enum ClusterCommand {
         ogee cluster upgrade --finalize   # everything works: keep the new version, and use what it adds"
     )]
     Upgrade(UpgradeArgs),
-    /// Have problems and failed backups sent to a webhook or by mail
+    /// Manage webhook and email notifications about problems and failed backups
     #[command(subcommand)]
     Notify(crate::notify::NotifyCommand),
     /// Pack status, events, versions and this host's logs into a file, without secrets
@@ -99,7 +99,7 @@ pub(crate) struct UpgradeArgs {
     /// Enable the new version's features. Refused while any daemon is older
     #[arg(long)]
     finalize: bool,
-    /// Ignore silent daemons; they must be gone permanently or restart with the new version
+    /// Finalize even if some daemons are unreachable; upgrade them before they start again
     #[arg(long, requires = "finalize")]
     without_silent: bool,
 }

@@ -18,11 +18,12 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum DevCommand {
-    /// Start the cluster in --dir, or its stopped daemons, and wait until it serves
+    /// Start the cluster in --dir, or restart its stopped daemons, and wait until it is ready
     #[command(
         after_help = "Examples:\n  ogee dev up\n  ogee dev up --dir /var/tmp/try --chunkservers 5 --mds-nodes 3\n\n\
-        The first run makes the folder and chooses ports; later runs keep data and ports and start only what is dead.\n\
-        More chunkservers or gateways than before are added; fewer, or another number of MDS, is refused."
+        The first run creates the folder and chooses ports. Later runs keep the data and ports,\n\
+        and start only the daemons that are not running. You can add chunkservers and gateways\n\
+        later, but you cannot remove them or change the number of MDS nodes."
     )]
     Up(UpArgs),
     /// Show the daemons and whether the cluster serves

@@ -42,8 +42,8 @@ Examples:
   ogee volume rekey --from-key team-a         # all its volumes get its newest version
 
 First give the new key to every host that serves these volumes. Keep the old one for old backups.
-For the volume's time in the trash, the old key is enough to undo a rekey: ogee volume rekey VOLUME
---to-key OLD_KEY. That also repairs a wrapped key that somebody has damaged.";
+During the volume's trash retention time, the old key is enough to undo a rekey or to repair a
+damaged wrapped key: ogee volume rekey VOLUME --to-key OLD_KEY";
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum KeyCommand {
@@ -81,12 +81,13 @@ pub(crate) struct RekeyArgs {
     /// The new key [default: the newest version of the present one]
     #[arg(long = "to-key", value_name = "KEY", value_parser = name)]
     to: Option<String>,
-    /// Take the wrapped key of a relative, such as the volume that a backup was made of. This needs
-    /// no key
+    /// Copy the wrapped data key from a related volume, such as the original of a restored backup.
+    /// This needs no key
     #[arg(long, value_name = "VOLUME", value_parser = VolumePath::parse)]
     #[arg(conflicts_with_all = ["from", "to", "now"])]
     like: Option<VolumePath>,
-    /// Forget the old wrapping at once, so that the old key cannot undo this; needs an admin
+    /// Discard the previous wrapped key now, so that the old key cannot undo the rekey; needs the
+    /// admin role
     #[arg(long)]
     now: bool,
 }

@@ -36,7 +36,8 @@ Examples:
   ogee volume libvirt-xml team/db --disk-only --nbd
 
 The socket is named by the volume's id, so a rename changes nothing; `ogee vm ls` shows the names.
-Nothing is served by this: the host's daemon does that when the domain starts (docs/guide/libvirt.md).";
+This command only prints XML. The host daemon serves the volume when the domain starts
+(docs/guide/libvirt.md).";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LibvirtXmlArgs {

@@ -53,7 +53,8 @@ pub(crate) struct AddArgs {
     /// A name for the target
     #[arg(value_parser = names::plain)]
     name: String,
-    /// POST each message as JSON to this URL. Other users of this host can see a command line
+    /// POST each message as JSON to this URL. For a secret URL use --webhook-file, because other
+    /// users of this host can see the command line
     #[arg(long, value_name = "URL")]
     webhook: Option<String>,
     /// Read the webhook's URL from this file; - is standard input

@@ -34,21 +34,21 @@ The guide has all steps: nvme.md";
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum NvmeCommand {
-    /// Export a volume, or a snapshot read-only, and print the line to type on the host
+    /// Export a volume, or a snapshot read-only, and print the connect command for the host
     #[command(after_help = "Example:\n  \
         ogee nvme create db --nqn nqn.2014-08.org.example:web1 --chap\n\n\
         Until you unexport the volume, nobody else can write, roll back or delete it.")]
     Create(ExportArgs),
-    /// End an export permanently; the data stays
+    /// Remove an export permanently; the volume's data is kept
     #[command(after_help = "Example:\n  ogee nvme rm db")]
     Rm {
         #[command(flatten)]
         export: ExportName,
-        /// Although hosts are connected: they lose the disk, and what they have not written yet
+        /// Remove the export even if hosts are connected; they lose the disk and any unwritten data
         #[arg(long)]
         force: bool,
     },
-    /// Let more hosts connect, and print their lines
+    /// Allow more hosts to connect, and print their connect commands
     #[command(after_help = "Example:\n  ogee nvme allow db --nqn nqn.2014-08.org.example:web2")]
     #[command(mut_arg("hosts", |hosts| hosts.required(true)))]
     Allow {
@@ -57,7 +57,7 @@ pub(crate) enum NvmeCommand {
         #[command(flatten)]
         new: NewHosts,
     },
-    /// Take the disk from hosts, even if they use it; afterwards none of their writes can land
+    /// Revoke hosts' access to an export, even while in use, and fence off their writes
     #[command(after_help = "Example:\n  ogee nvme disallow db --nqn nqn.2014-08.org.example:web1")]
     Disallow {
         #[command(flatten)]
@@ -88,7 +88,7 @@ pub(crate) enum NvmeCommand {
     /// Show an export with its paths and hosts
     #[command(after_help = "Example:\n  ogee nvme show db")]
     Show(ExportName),
-    /// Print only the line to type on a host, with its secrets
+    /// Print the connect command for a host, including its secrets
     #[command(after_help = "Example:\n  ogee nvme connect-command db | ssh root@web1 sh")]
     ConnectCommand {
         #[command(flatten)]
@@ -107,7 +107,7 @@ pub(crate) enum GatewayCommand {
     /// List the gateways
     #[command(after_help = "Example:\n  ogee nvme gateway ls")]
     Ls,
-    /// Take a gateway that is gone permanently out of all exports
+    /// Remove a permanently lost gateway from all exports
     #[command(after_help = "Example:\n  ogee nvme gateway rm node3")]
     Rm {
         /// Its name; see: ogee nvme gateway ls
@@ -118,7 +118,7 @@ pub(crate) enum GatewayCommand {
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ExportName {
-    /// What is exported; or export:ID
+    /// The exported volume or snapshot, or export:ID
     #[arg(value_name = "VOLUME[@SNAPSHOT]")]
     name: String,
 }
@@ -128,7 +128,7 @@ pub(crate) struct NewHosts {
     /// Allow the host on which `nvme show-hostnqn` prints this; may be repeated
     #[arg(long = "nqn", value_name = "NQN", value_parser = host_nqn)]
     hosts: Vec<String>,
-    /// Make secrets with which these hosts and the gateways prove who they are (DH-HMAC-CHAP)
+    /// Generate secrets for mutual authentication of these hosts and the gateways (DH-HMAC-CHAP)
     #[arg(long, requires = "hosts")]
     chap: bool,
     /// Do not wait until the gateways are ready
@@ -262,8 +262,8 @@ async fn disallow(
     let outcome = |nqn: &String| match before.hosts.iter().any(|host| host.nqn == *nqn) {
         true => {
             format!(
-                "disallowed {nqn}\nit keeps its waiting writes; before you allow it again, type \
-             there:\n  {}",
+                "disallowed {nqn}\nit keeps its waiting writes; before you allow it again, run \
+                 there:\n  {}",
                 disconnect_command(&after.nqn)
             )
         }

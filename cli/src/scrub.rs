@@ -22,7 +22,8 @@ pub(crate) enum ScrubCommand {
     /// Verify all data now, and repair any damage from other replicas
     #[command(
         after_help = "Examples:\n  ogee disk scrub start --wait       # every chunkserver\n  ogee disk scrub start 3 4\n  \
-        ogee disk scrub start --pool fast\n\nWithout it every chunkserver scrubs once a week (scrub_interval_hours).\n\
+        ogee disk scrub start --pool fast\n\n\
+        By default, each chunkserver also scrubs weekly (scrub_interval_hours).\n\
         Exit code of --wait: 1 if anything bad was found that could not be repaired, replicas differ or were not compared, \
         or a scrub did not finish."
     )]

@@ -78,7 +78,7 @@ pub(crate) struct SetupArgs {
     /// The pool of these disks; by default the one that they were in, or `default`
     #[arg(long, value_name = "POOL", value_parser = crate::names::plain, requires = "disks")]
     pool: Option<String>,
-    /// Stop the chunkserver of this disk permanently, and remove its file. Its data stays
+    /// Stop this disk's chunkserver permanently and remove its configuration file. The data is kept
     #[arg(long, value_name = "DIR", conflicts_with_all = FOR_SERVERS)]
     #[arg(conflicts_with_all = FOR_CLIENTS, conflicts_with = "start")]
     remove_disk: Option<PathBuf>,
@@ -109,11 +109,11 @@ pub(crate) struct SetupArgs {
     /// cluster is created
     #[arg(long, conflicts_with_all = ["one_host", "insecure"])]
     token: Option<String>,
-    /// Most MDS nodes are lost permanently: give this host a new, empty MDS for ogee admin mds
-    /// recover
+    /// Give this host a new, empty MDS node for ogee admin mds recover, after most MDS nodes have
+    /// been lost permanently
     #[arg(long, conflicts_with_all = ["token", "join"])]
     new_mds: bool,
-    /// No TLS: whoever can connect may read and delete everything
+    /// Disable TLS, so that anyone who can connect can read and delete everything
     #[arg(long)]
     insecure: bool,
     /// Other hosts of the cluster, beyond those that a token names
@@ -132,8 +132,8 @@ pub(crate) struct SetupArgs {
     /// This host's fault domain, for example its rack; by default the host name
     #[arg(long, value_name = "ZONE", value_parser = crate::names::plain)]
     zone: Option<String>,
-    /// Start the daemons now and at each boot. Restart those with new settings, if guests can spare
-    /// them
+    /// Start the daemons now and at each boot. Daemons whose settings changed are restarted if that
+    /// does not stall guest IO
     #[arg(long)]
     start: bool,
     /// Use this folder as the system root

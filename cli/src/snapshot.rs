@@ -25,8 +25,9 @@ pub(crate) enum SnapshotCommand {
     #[command(
         after_help = "Examples:\n  ogee snapshot create tenant-a/web/disk0@before-upgrade\n  \
         ogee snapshot create tenant-a/db/data@nightly tenant-a/db/log@nightly\n\n\
-        Several snapshots are made all or none, and are one moment: none of them has a write that was made after\n\
-        another's was acknowledged without having that other one too."
+        Snapshots of several volumes are atomic: either all are created or none. They are also\n\
+        crash-consistent as a group: if one contains a write, the group contains every write\n\
+        that was acknowledged before that write began."
     )]
     Create {
         /// The snapshot; snapshots of several volumes are taken at the same instant
@@ -91,7 +92,8 @@ pub(crate) struct CloneArgs {
     /// The new volume; missing folders are created
     #[arg(value_name = "NEW_VOLUME", value_parser = VolumePath::parse)]
     target: VolumePath,
-    /// Its pool. For another one than the source's, the clone moves there and shares nothing
+    /// The clone's pool. If it differs from the source's, the clone is moved there and no longer
+    /// shares data with the source
     #[arg(long, value_parser = names::plain)]
     pool: Option<String>,
     /// Do not wait for that move; the clone can be used meanwhile

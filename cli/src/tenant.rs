@@ -11,7 +11,7 @@ use std::fmt::Display;
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TenantCommand {
-    /// Make a top folder a tenant, with all that is in it
+    /// Create a tenant, which owns the top-level folder of the same name and everything in it
     #[command(after_help = "Example:\n  ogee tenant create acme --size 2T --volumes 100")]
     Create(Box<SetArgs>),
     /// Show a tenant, and what it uses of its quota
@@ -27,7 +27,7 @@ pub(crate) enum TenantCommand {
          1000\n  \
         ogee tenant set acme --iops 2000 --mib 200\n  \
         ogee tenant set acme --volumes none\n\n\
-        What is not named stays as it is. The IO limits are a ceiling for each of its volumes."
+        Limits that you omit are unchanged. The IO limits apply to each volume separately."
     )]
     Set(Box<SetArgs>),
     /// List tenants, and what they use of their quotas
@@ -47,19 +47,21 @@ pub(crate) struct SetArgs {
     /// The tenant, and its folder
     #[arg(value_parser = names::plain)]
     name: String,
-    /// The most for the sizes of all its volumes together, or none
+    /// Maximum total size of the tenant's volumes, or none
     #[arg(long, value_parser = |text: &str| unless("none", text, parse_size))]
     size: Option<Limit>,
-    /// The most volumes, or none
+    /// Maximum number of volumes, or none
     #[arg(long, value_name = "N", value_parser = |text: &str| unless("none", text, str::parse))]
     volumes: Option<Limit>,
-    /// The most snapshots, or none
+    /// Maximum number of snapshots, or none
     #[arg(long, value_name = "N", value_parser = |text: &str| unless("none", text, str::parse))]
     snapshots: Option<Limit>,
-    /// With more data in its trash, it can create nothing; `default` is as much as --size
+    /// Maximum data in the tenant's trash, above which the tenant can create nothing; `default` is
+    /// the same as --size
     #[arg(long, value_name = "SIZE", value_parser = |text: &str| unless("default", text, parse_size))]
     trash: Option<Limit>,
-    /// The most open backups and restores that it has asked for; `default` is 1000
+    /// Maximum number of unfinished backups and restores that the tenant has requested; `default`
+    /// is 1000
     #[arg(long, value_name = "N", value_parser = |text: &str| unless("default", text, str::parse))]
     tasks: Option<Limit>,
     #[command(flatten)]

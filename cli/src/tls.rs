@@ -27,7 +27,7 @@ pub(crate) enum TlsCommand {
         #[arg(value_name = "DIR")]
         folder: PathBuf,
     },
-    /// Create a certificate for an HTTPS or NBD server; it opens nothing in the cluster
+    /// Create a certificate for an HTTPS or NBD server; it grants no access to the cluster
     #[command(
         after_help = "Example:\n  ogee access tls server 10.0.0.11 node-11.example --authority \
          /root/ogee-ca --out https"
@@ -39,10 +39,10 @@ pub(crate) enum TlsCommand {
         #[command(flatten)]
         issued: IssueArgs,
     },
-    /// Create a certificate for an NBD client; it opens nothing in the cluster
+    /// Create a certificate for an NBD client; it grants no access to the cluster
     #[command(
         after_help = "Example:\n  ogee access tls client --authority /root/ogee-ca --out backup-host\n\n\
-        NBD clients that are not ours find their names in it as well:\n  \
+        The folder also has the file names that other NBD clients expect:\n  \
         nbdinfo 'nbds://10.0.0.5:10809/vm1?tls-certificates=backup-host'"
     )]
     Client(IssueArgs),
@@ -71,7 +71,7 @@ pub(crate) struct IssueArgs {
     /// The folder to create, with ca.pem, cert.pem and key.pem
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// Until it expires, such as 52w; by default 90 days for a member, and else two years
+    /// Validity period, such as 52w; by default 90 days for a cluster member, otherwise two years
     #[arg(long, value_name = "DURATION")]
     #[arg(value_parser = duration::SECONDS.parser::<u64>(60..=LIFE_SECONDS_MAX))]
     life: Option<u64>,

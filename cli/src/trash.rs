@@ -27,15 +27,17 @@ Examples:
   ogee trash empty --tenant acme
   ogee trash keep vm1 --hours 168          # a week, for this volume
 
-What is deleted stays for a day (trash_hours of the MDS), or until a disk is full. A rollback leaves what the volume held
-before as a snapshot here: restore it, and roll back to it.";
+Deleted items are kept for a day (the MDS setting trash_hours), or until a disk is full. A
+rollback saves the volume's previous content as a snapshot in the trash. To undo the rollback,
+restore that snapshot and roll back to it.";
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum TrashCommand {
     /// List deleted items that can be restored
     #[command(after_help = "Example:\n  ogee trash ls --json\n\n\
-        HOLDS is space on all disks that only the trash needs. Snapshots of one volume are counted\n\
-        together: for the newest one here, or as `snapshots` in ogee status while one is not deleted.")]
+        HOLDS is the space on all disks that only the trash uses. A volume's snapshots are\n\
+        counted together and shown on the newest one. While any of them is not deleted, their\n\
+        space appears under `snapshots` in ogee status instead.")]
     Ls(FilterArgs),
     /// Restore a volume or snapshot
     #[command(

@@ -18,9 +18,12 @@ use std::collections::BTreeMap;
 
 pub(crate) const HELP: &str = "Examples:\n  ogee volume verify vm1\n  ogee volume verify vm1@before-upgrade --json\n  \
         ogee volume verify vm1 --cancel\n  ogee volume verify golden@v1 --sha256\n\n\
-        It may be in use meanwhile. What is bad is repaired from another replica; all snapshots of the volume are read as well. The chunkservers continue\n\
-        when this command is interrupted. Each verifies one volume at a time, at scrub_mib_per_second; a later request waits for its turn.\n\
-        Exit code: 1 if anything bad was found that could not be repaired, replicas differ, or a replica could not be read or compared.";
+        The volume can stay in use. Its snapshots are verified too, and damaged data is repaired\n\
+        from another replica. If you interrupt this command, the verification continues. Each\n\
+        chunkserver verifies one volume at a time, at scrub_mib_per_second, and queues further\n\
+        requests.\n\
+        Exit code: 1 if damage could not be repaired, replicas differ, or a replica could not be\n\
+        read or compared.";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct VerifyArgs {
@@ -33,7 +36,8 @@ pub(crate) struct VerifyArgs {
     /// Read the content as a guest does and print its SHA-256, instead of comparing the replicas
     #[arg(long, conflicts_with = "cancel")]
     sha256: bool,
-    /// Make that a tree hash over parts of 1 MiB, as in S3 Glacier; empty space costs no time
+    /// With --sha256: compute a tree hash over 1 MiB parts, as in S3 Glacier. This is faster for
+    /// sparse volumes
     #[arg(long, requires = "sha256")]
     tree: bool,
 }

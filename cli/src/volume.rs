@@ -44,8 +44,9 @@ pub(crate) enum VolumeCommand {
     /// Show a volume and its space usage
     #[command(
         after_help = "Examples:\n  ogee volume show tenant-a/web/disk0\n  ogee volume show tenant-a/web/disk0 --json --space-timeout 300\n\n\
-        data is what the volume holds, by pages of 4 KiB: it grows by writes and shrinks by discards (fstrim). Of a clone, and after a rollback,\n\
-        its own is what was written since. What only snapshots keep is not in it."
+        `data` is the data in the volume, counted in pages of 4 KiB. Writes increase it, and\n\
+        discards (fstrim) reduce it. For a clone, or after a rollback, `exclusive` is the part\n\
+        written since then. Data that only snapshots keep is not included."
     )]
     Show(InfoArgs),
     /// Delete a volume that is detached; its snapshots and clones stay
@@ -87,12 +88,12 @@ pub(crate) enum VolumeCommand {
         still run on the old cluster."
     )]
     Adopt(adopt::AdoptArgs),
-    /// Let hosts attach a volume; a live migration needs both
+    /// Allow hosts to attach a volume; for a live migration, assign both source and destination
     #[command(
         after_help = "Examples:\n  ogee volume assign vm1 hv1 hv2\n  ogee volume assign vm1 group:all"
     )]
     Assign(HostArgs),
-    /// Take that right away from hosts that do not have the volume attached
+    /// Revoke hosts' permission to attach a volume; they must not have it attached
     #[command(after_help = "Example:\n  ogee volume unassign vm1 hv1")]
     Unassign(HostArgs),
     /// Grow a volume; a running guest sees the new size
@@ -112,8 +113,9 @@ pub(crate) enum VolumeCommand {
     #[command(
         after_help = "Examples:\n  ogee volume set tenant-a/web/disk0 --iops 500:2000:30 --write-mib 100\n  \
         ogee volume set tenant-a/web/disk0 --iops none\n\n\
-        500:2000:30 is 500 a second, and after a rest 2000 a second for 30 s. Limits that are not named stay as they are.\n\
-        A read-only attach keeps the limits it began with."
+        500:2000:30 allows 500 per second, with bursts of 2000 per second for 30 s after an idle\n\
+        period. Limits that you omit are unchanged. A read-only attachment keeps the limits that\n\
+        applied when it was attached."
     )]
     Set(SetArgs),
     /// Change the key that opens encrypted volumes; no data is rewritten
@@ -139,10 +141,10 @@ pub(crate) enum VolumeCommand {
         Rate: flatten_mib_per_second of the chunkservers."
     )]
     Flatten(FlattenArgs),
-    /// Have snapclone fill a lazily restored volume, so that it no longer needs its backup
+    /// Copy the rest of a lazily restored volume, so that it no longer depends on its backup
     #[command(
         after_help = "Example:\n  ogee volume hydrate tenant-a/web/disk0 --bandwidth 50MiB\n\n\
-        ogee backup restore --lazy leaves such a task itself. One more does no harm."
+        By default, `ogee backup restore --lazy` starts this task. Starting another is harmless."
     )]
     Hydrate {
         /// The volume
@@ -195,7 +197,7 @@ pub(crate) struct HostArgs {
     /// The volume
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
-    /// The names under which they have joined, or group:GROUP; see: ogee access group ls
+    /// Host names as given when joining, or group:GROUP; see: ogee access group ls
     #[arg(value_name = "HOST", required = true, value_parser = names::host_or_group)]
     hosts: Vec<String>,
 }
@@ -483,8 +485,8 @@ async fn flatten(client: &Client, out: Output, args: &FlattenArgs) -> Result<()>
         (1.., _, _) => format!("{path} is being flattened; see: ogee volume show {path}"),
         (0, true, _) => format!("{path} is not being flattened"),
         (0, false, 0) if !volume.backup.is_empty() => format!(
-            "{path} has no parent, but still reads from its backup; to end that: ogee volume \
-             hydrate {path}"
+            "{path} has no parent, but still reads from its backup; to remove that dependency: \
+             ogee volume hydrate {path}"
         ),
         (0, false, 0) => format!("{path} is flat: it holds all its data itself"),
         (0, false, _) => format!("{path} is no longer being flattened"),

@@ -34,7 +34,7 @@ pub(crate) struct LsArgs {
     /// Show load and space, with the most first; includes subfolders
     #[arg(long, value_name = "KEY")]
     sort: Option<SortKey>,
-    /// Only the first so many
+    /// Show at most this many volumes
     #[arg(long, short = 'n', value_name = "N", requires = "sort")]
     limit: Option<usize>,
 }

@@ -39,7 +39,7 @@ pub(crate) fn set_up(
     let names = [host.trim_matches(['[', ']']), name].map(str::to_owned);
     let life = CertificateLife::from_now(OUTSIDER_LIFE);
     let issued = Authority::generate().and_then(|it| it.issue(Holder::Outsider, &names, life));
-    issued.and_then(|it| it.store(&folder)).or_failure("make the console's certificate")?;
+    issued.and_then(|it| it.store(&folder)).or_failure("create the console's certificate")?;
 
     let file = root.join(CONFIG_DIR).join(FILE);
     let text = match (std::fs::read_to_string(&file), former) {

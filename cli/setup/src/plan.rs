@@ -478,7 +478,7 @@ fn new_disks(
 ) -> Result<Vec<Disk>> {
     if request.arbiter && !known.is_empty() {
         return Err(fail::conflict(
-            "this host has chunkservers; type this on a third machine, or omit --arbiter",
+            "this host has chunkservers; run this command on a third machine, or omit --arbiter",
         ));
     }
     if request.arbiter && is_new_host && request.join.is_empty() {

@@ -75,8 +75,8 @@ pub async fn join(invitation: &Invitation) -> Result<Credentials> {
         // Only the MDS decides whether it is too late, because this host's clock may be ahead.
         Err(_) if invitation.has_expired() => {
             return Err(fail::usage(
-                "the token has expired by this host's clock; if `timedatectl` shows the right time, \
-                 make a new one: ogee access invite ROLE",
+                "the token has expired by this host's clock; if `timedatectl` shows the right \
+                 time, create a new one: ogee access invite ROLE",
             ));
         }
         issued => issued.context("join")?,
@@ -110,7 +110,7 @@ pub(crate) async fn equip(
         let dir = make_folder_of(root, role)?;
         lacking.extend((!dir.join(KEY_FILE).exists()).then_some((who, dir)));
     }
-    let action = "make this host's certificates";
+    let action = "create this host's certificates";
     let storage = within(root, &folder_of(Role::Storage));
     if !has_authority(root) {
         let new = match invitation {

@@ -7,7 +7,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Protect data", &["backup", "repo", "policy", "mirror", "peer", "task"]),
     ("Run the cluster", &["cluster", "host", "disk", "pool"]),
     ("Control access", &["tenant", "access", "key"]),
-    ("Rarely typed", &["daemon", "admin"]),
+    ("Advanced", &["daemon", "admin"]),
 ];
 
 pub(super) fn with_groups(top: clap::Command) -> clap::Command {

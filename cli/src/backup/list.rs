@@ -43,12 +43,12 @@ pub(crate) struct VerifyArgs {
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct LsArgs {
-    /// Only those of the volume with this disk id, or of all that have or had this name
+    /// Only backups of the volume with this disk id, or of volumes that have or had this name
     volume: Option<String>,
     /// Only this many of the newest [default: 100; with --json, all]
     #[arg(long, value_name = "N")]
     limit: Option<std::num::NonZeroUsize>,
-    /// All of them; each costs one request
+    /// List all backups, which takes one request to the repository for each
     #[arg(long, conflicts_with = "limit")]
     all: bool,
     #[command(flatten)]
@@ -171,7 +171,7 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<()> {
             Some(first) => repo_failed(first).within(text),
             None => fail::failure(text),
         };
-        return Err(error.with_advice("make a new one: ogee backup create VOLUME --full"));
+        return Err(error.with_advice("create a new one: ogee backup create VOLUME --full"));
     }
     let result = serde_json::json!({
         "backup": index.id, "damaged": 0, "blocks": report.blocks, "bytes": report.bytes, "seconds": elapsed_seconds(start),

@@ -41,20 +41,22 @@ pub(crate) struct RmArgs {
 #[derive(Debug, Clone, Args)]
 #[command(group(ArgGroup::new("instead").multiple(true)))]
 struct RuleArgs {
-    /// The time to notice an attack: what was stored within it makes no backup expire [default: 7d]
+    /// Grace period for noticing an attack: backups newer than this do not cause older ones to
+    /// expire [default: 7d]
     #[arg(long, value_name = "DURATION", value_parser = seconds_with_unit)]
     grace: Option<u64>,
     /// Use these rules instead of those that the backups have recorded, such as last=3,daily=7
     #[arg(long, value_name = "RULES", value_parser = parse_keep, group = "instead")]
     keep: Option<Keep>,
-    /// Let all backups of a volume by a policy expire that has made none of it for this long
+    /// Expire all of a policy's backups of a volume if the policy has not backed that volume up for
+    /// this long
     #[arg(long, value_name = "DURATION", value_parser = seconds_with_unit, group = "instead")]
     retire_after: Option<u64>,
     /// Confine --keep and --retire-after to one policy, as prune --dry-run lists it
     #[arg(long = "policy-id", value_name = "CLUSTER-ID", requires = "instead")]
     policy: Option<PolicyRef>,
-    /// In a versioned bucket: these backups were removed on purpose; all = every one that was
-    /// removed before the grace period
+    /// In a versioned bucket: confirm that this backup was removed on purpose; `all` confirms every
+    /// removal before the grace period
     #[arg(long, value_name = "ID|all", value_delimiter = ',', value_parser = trusted)]
     trust: Vec<Trusted>,
     /// Run in the background as a snapclone task; --repo must be a name (ogee repo ls)
@@ -352,8 +354,8 @@ pub(crate) async fn rewind(context: &Context, args: &RewindArgs) -> Result<()> {
 fn warn_of_distrusted(context: &Context, ids: &[BackupId]) {
     if !ids.is_empty() {
         context.out.warn(&format!(
-            "keeping the data of {} that no rule has made expire. If you removed them yourself, \
-             add --trust ID; if not, see: ogee backup rewind --help",
+            "keeping the data of {} that did not expire under a retention rule. If you removed \
+             them yourself, add --trust ID; if not, see: ogee backup rewind --help",
             some_of(ids, "removed backup")
         ));
     }

@@ -39,15 +39,15 @@ pub(crate) enum BackupCommand {
     #[command(after_help = "Examples:\n  ogee backup init --repo file:///srv/backup\n  \
         ogee backup init --repo s3://backup/a --endpoint http://10.0.0.9:9000 --key-file k\n  \
         ogee backup init --repo main --background       # one of snapclone's configuration\n\n\
-        A backup never creates one, so that a backup to a disk that is not mounted fails.")]
+        A backup never creates a repository, so that a backup to an unmounted disk fails.")]
     Init(init::InitArgs),
     /// Back up a snapshot or a volume's current state; sends only data the repository lacks
     #[command(
         after_help = "Examples:\n  ogee backup create vm1@nightly --repo file:///srv/backup\n  \
         ogee backup create db/data db/log --repo file:///srv/backup\n  \
         ogee backup create vm1 --repo s3://backup/cluster-a --endpoint http://10.0.0.9:9000 --key-file /etc/ogee/backup.key\n\n\
-        A volume without a snapshot is backed up from a snapshot that is taken for it and deleted again. A backup that was\n\
-        interrupted is resumed by the next one of the same volume."
+        If you name no snapshot, the backup uses a temporary one. An interrupted backup is\n\
+        resumed by the next backup of the same volume."
     )]
     Create(create::CreateArgs),
     /// Restore a volume from a backup, or a whole site
@@ -57,8 +57,8 @@ pub(crate) enum BackupCommand {
         ogee backup restore --all --dry-run --repo file:///srv/backup"
     )]
     Restore(Box<RestoreArgs>),
-    /// Record the names of all volumes, the tenants and the policies, for ogee backup
-    /// restore --all. It copies no data. Policies do this after each run
+    /// Save the list of volumes, tenants and policies for ogee backup restore --all. This copies no
+    /// volume data. Policies do it after each run
     #[command(after_help = "Example:\n  ogee backup site --repo file:///srv/backup")]
     Site(repo_args::RepoArgs),
     /// List the backups
@@ -82,13 +82,14 @@ pub(crate) enum BackupCommand {
         after_help = "Example:\n  ogee backup serve vm1 --socket /run/vm1.nbd --repo file:///srv/backup"
     )]
     Serve(offline::BackupServeArgs),
-    /// Restore a backup into a temporary volume, verify it by reading it like a guest, optionally
-    /// boot it, and remove the volume
+    /// Test a backup: restore it to a temporary volume, verify the data, and optionally boot it
     #[command(
         after_help = "Examples:\n  ogee backup test vm1 --repo file:///srv/backup --report /var/log/test_restores/vm1.json\n  \
         ogee backup test vm1 --repo main --boot --expect 'login:'\n\n\
-        The volume is there at once and depends on the backup; all of it is read through the cluster and compared with what was\n\
-        backed up. It is removed whatever happens; only kill -9 leaves it, as test-restore-...: ogee volume rm --force."
+        The test restores the backup lazily, reads the whole volume through the cluster, and\n\
+        compares it with what was backed up. The temporary volume is removed even if the test\n\
+        fails. After kill -9, remove the test-restore-... volume yourself: ogee volume rm\n\
+        --force."
     )]
     Test(Box<test_restore::TestRestoreArgs>),
     /// Remove a backup; the next gc frees its space
@@ -109,7 +110,7 @@ pub(crate) enum BackupCommand {
     #[command(after_help = "Example:\n  \
         ogee backup rewind 2026-03-01T12:00Z --repo s3://backup/a --dry-run\n\n\
         First revoke the stolen keys, and stop backups and gc. A rewind destroys no data.\n\
-        To restore you need none: ogee backup restore --as-of TIME.")]
+        You can also restore without a rewind: ogee backup restore --as-of TIME.")]
     Rewind(maintenance::RewindArgs),
     /// Manage boot profiles: the order in which a boot reads a backup, used to hydrate volumes
     #[command(subcommand)]

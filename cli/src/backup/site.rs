@@ -32,16 +32,17 @@ pub(crate) struct SiteArgs {
     /// command to resume it; volumes that are back are never touched
     #[arg(long)]
     pub(super) all: bool,
-    /// With --all: the start of the lost cluster's id, if the repository has several
+    /// With --all: a prefix of the lost cluster's id, if several clusters use the repository
     #[arg(long = "from-cluster", value_name = "CLUSTER", conflicts_with = "backup")]
     from: Option<String>,
     /// With --all: list the volumes, say whether they fit, and change nothing
     #[arg(long, conflicts_with = "backup")]
     dry_run: bool,
-    /// With --all: also the volumes that were restored before and then deleted; these, or all
+    /// With --all: also restore these volumes, which were restored before and then deleted; without
+    /// names, all such volumes
     #[arg(long, value_name = "VOLUME", num_args = 0.., conflicts_with = "backup")]
     again: Option<Vec<String>>,
-    /// With --all: volumes at once [default: 8]
+    /// With --all: how many volumes to restore in parallel [default: 8]
     #[arg(long, value_name = "N", conflicts_with = "backup")]
     #[arg(value_parser = value_parser!(u8).range(1..=64))]
     parallel: Option<u8>,

@@ -26,7 +26,7 @@ Examples:
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum MaintenanceCommand {
-    /// Check that guests can do without a host, move its leaders away, and hold its rebuilds
+    /// Check that a host can stop safely, move its Raft leaders away, and postpone its rebuilds
     Start {
         /// Its name or address; see: ogee host ls
         #[arg(required_unless_present = "all")]
@@ -41,7 +41,7 @@ pub(crate) enum MaintenanceCommand {
         #[command(flatten)]
         skip: SkippedChecks,
     },
-    /// Let a host lead again
+    /// End a host's maintenance, so that it can hold Raft leaders again
     End {
         /// Its name or address
         #[arg(required_unless_present = "all")]

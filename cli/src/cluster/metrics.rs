@@ -10,12 +10,13 @@ pub(super) const EXAMPLES: &str = "\
 Example:
   ogee cluster metrics on
 
-Each daemon then serves them 200 ports above its own, without TLS or a password. They name volumes.
-A daemon whose file has a line `metrics` ignores this switch.";
+Each daemon serves its metrics on its own port number plus 200, without TLS or a password. The
+metrics include volume names. A `metrics` setting in a daemon's configuration file overrides
+this command.";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MetricsArgs {
-    /// Nothing restarts, and later hosts and disks follow
+    /// Whether to serve metrics; needs no restart, and also applies to hosts and disks added later
     #[arg(value_parser = ["on", "off"])]
     state: String,
 }

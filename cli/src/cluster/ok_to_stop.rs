@@ -22,7 +22,7 @@ pub(crate) struct OkToStopArgs {
     /// MDS nodes to stop, beside those on the hosts; see: ogee admin mds ls
     #[arg(long, value_name = "NODE", value_parser = clap::value_parser!(u32).range(1..))]
     mds_node: Vec<u32>,
-    /// Ask again for up to this long, such as 1h. It still fails at once if waiting cannot help
+    /// Retry for up to this long, such as 1h. The check fails at once if waiting cannot help
     #[arg(long = "timeout", value_name = "DURATION", value_parser = humantime::parse_duration)]
     wait: Option<Duration>,
     #[command(flatten)]

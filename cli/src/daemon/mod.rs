@@ -63,7 +63,7 @@ pub(crate) enum DaemonCommand {
     /// Run by libvirt to attach a virtual machine's volumes at start and detach them at stop
     #[command(after_help = host::HOOK_HELP)]
     LibvirtHook(host::hook::HookArgs),
-    /// Note in a running libvirt domain which state of its volumes the guest knows
+    /// Record the boot epochs of a running VM's volumes in its libvirt domain
     #[command(
         after_help = "Example:\n  ogee daemon record-boot vm1\n\nThe hook and `volume attach` do this by themselves."
     )]

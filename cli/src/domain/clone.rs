@@ -79,7 +79,7 @@ async fn make(
         xml = xml.replace(&format!("/{}.", spec.disk), &format!("/{}.", clone.disk()));
         first.get_or_insert((clone, &source.hosts));
     }
-    let file = tempfile::NamedTempFile::new().or_failure("make a temporary file")?;
+    let file = tempfile::NamedTempFile::new().or_failure("create a temporary file")?;
     std::fs::write(&file, seed::with_serial(&xml, &draft.owner)).on_file("write", file.path())?;
     let path = file.path().to_string_lossy();
     let mut options = vec!["--original-xml", &path, "--auto-clone"];

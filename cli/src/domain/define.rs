@@ -44,8 +44,8 @@ const OBJECTIONS_SHOWN: usize = 4;
 
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct DefineOptions {
-    /// Accept a stored definition that uses files or devices of the host. It then has the power of
-    /// root, and every host that could run the VM may have changed it, so read it first
+    /// Accept a stored definition that uses host files or devices. Such a definition amounts to
+    /// root access, and any host that could run the VM may have changed it, so read it first
     #[arg(long = "trust-definition")]
     pub trust: bool,
     /// Leave out the disks whose volumes do not exist in this cluster

@@ -149,9 +149,9 @@ async fn freeze_and_thaw(GuardArgs { uuid, seconds }: &GuardArgs) -> Result<bool
 fn lock(uuid: &str) -> Result<UnixListener> {
     let name = SocketAddr::from_abstract_name(format!("ogee-freeze-{uuid}"));
     match name.and_then(|name| UnixListener::bind_addr(&name)) {
-        Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => {
-            Err(fail::conflict("another snapshot of this domain has not ended; try again later"))
-        }
+        Err(e) if e.kind() == std::io::ErrorKind::AddrInUse => Err(fail::conflict(
+            "another snapshot of this domain is still in progress; try again later",
+        )),
         other => other.or_failure("lock the domain"),
     }
 }
@@ -178,7 +178,8 @@ fn thaw(uuid: &str, run_id: &str) -> Result<u32> {
             .is_ok_and(|ids| !ids.split_whitespace().any(|id| id == run_id.trim()));
         if has_left || start.elapsed() >= THAW_LIMIT {
             return Err(error.with_advice(&format!(
-                "if the guest was migrated or saved, type where it runs: virsh domfsthaw {uuid}"
+                "if the guest was migrated or saved, run this on its current host: virsh domfsthaw \
+                 {uuid}"
             )));
         }
     }

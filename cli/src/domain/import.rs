@@ -52,7 +52,8 @@ pub(crate) struct ImportArgs {
     /// The pool for its volumes [default: default]
     #[arg(long, value_parser = names::plain)]
     pool: Option<String>,
-    /// Who may run it; may be repeated [default: group:all; for a tenant's operator, its hosts]
+    /// Hosts that may run the VM; may be repeated [default: group:all; for a tenant's operator, the
+    /// tenant's hosts]
     #[arg(long, value_name = "HOST|group:GROUP")]
     assign: Vec<String>,
     /// The folder for its volumes [default: none; for a tenant's operator, the tenant]

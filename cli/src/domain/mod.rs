@@ -43,8 +43,8 @@ use ogee_cli_support::fail::ErrorContext;
 use ogee_proto::access::{Holder, Principal, Role, Scope};
 
 pub(crate) const HELP: &str = "\
-Type these on a hypervisor, as root. A host's certificate may only attach, so let the host also join as an
-operator, or add --tls-dir with an operator's.
+Run these commands as root on a hypervisor. A host certificate only allows attaching volumes, so
+also join the host as an operator, or pass an operator's certificate with --tls-dir.
 They run virsh, which finds libvirt by LIBVIRT_DEFAULT_URI. Start, stop and migrate VMs with virsh.";
 
 #[derive(Debug, Subcommand)]
@@ -154,9 +154,9 @@ fn refuse_host(context: &Context) -> Result<()> {
         _ => String::new(),
     };
     let text = format!(
-        "this host's certificate may only attach volumes; add --tls-dir with an operator's, or \
-         let root here manage volumes: on a storage host, type `ogee access invite operator \
-         {}-root{tenant}`, and type here what that prints",
+        "this host's certificate may only attach volumes; add --tls-dir with an operator's, or let \
+         root here manage volumes: on a storage host, run `ogee access invite operator \
+         {}-root{tenant}`, then run the command that it prints on this host",
         host.name
     );
     Err(CliError::new(ErrorKind::Denied, text))

@@ -65,7 +65,7 @@ pub(crate) struct RestoreArgs {
     /// The pool for new volumes [default: the one that each had, or else default]
     #[arg(long, value_parser = names::plain)]
     pool: Option<String>,
-    /// Who may run it; may be repeated [default: the hosts that could before]
+    /// Hosts that may run the VM; may be repeated [default: the same hosts as before]
     #[arg(long, value_name = "HOST|group:GROUP")]
     assign: Vec<String>,
     #[command(flatten)]

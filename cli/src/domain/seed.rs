@@ -39,7 +39,7 @@ pub(super) fn image(vm: &Owner, user_data: &Path, network: Option<&Path>) -> Res
     // User data often has secrets.
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
     let folder = tempfile::Builder::new().permissions(private).tempdir();
-    let folder = folder.or_failure("make a temporary folder")?;
+    let folder = folder.or_failure("create a temporary folder")?;
     for (name, bytes) in files {
         let path = folder.path().join(name);
         std::fs::write(&path, bytes).on_file("write", &path)?;

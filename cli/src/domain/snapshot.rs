@@ -89,7 +89,8 @@ async fn take(context: &Context, args: &VmSnapshotArgs) -> Result<VmSnapshotView
         }
     } else if let Some(user) = volumes.iter().find_map(volumes::user_of).filter(|_| !args.no_freeze)
     {
-        let text = format!("its disks are in use by {user}; type this there, or add --no-freeze");
+        let text =
+            format!("its disks are in use by {user}; run this command there, or add --no-freeze");
         return Err(fail::conflict(text));
     }
 

@@ -222,7 +222,7 @@ impl Hook<'_> {
             (Some(Arrival::Restore), Some(had)) => Some(self.notes.boot_after(spec.disk, *had)),
             (Some(arrival), None) => {
                 let advice = if arrival == Arrival::Migration {
-                    format!("type on the source: ogee daemon record-boot {name}")
+                    format!("run on the source host: ogee daemon record-boot {name}")
                 } else {
                     format!("boot it without its saved memory: virsh start {name} --force-boot")
                 };

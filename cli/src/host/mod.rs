@@ -30,7 +30,8 @@ Examples:
   ogee daemon vhost-blk vm1 --socket /run/ogee/vm1.sock --queues 4
   ogee daemon vhost-blk golden@v1 --socket /run/ogee/v1.sock --read-only
 
-It prints `ready` and what QEMU and libvirt need. SIGTERM and SIGINT end it: requests in flight are answered first.
+The daemon prints `ready` and the settings for QEMU and libvirt. On SIGTERM or SIGINT, it
+completes the requests in flight and exits.
 
 For many volumes in one daemon, see: ogee daemon host --help";
 
@@ -39,10 +40,12 @@ Example:
   ogee daemon host --control /run/ogee/host.control --state /var/lib/ogee-host/host.state --socket-mode 660 \\
     --socket-group libvirt-qemu --metrics-listen 127.0.0.1:9200
 
-Anyone who can write to the control socket may attach any volume: it is its owner's, and with --control-group also a group's.
-It prints `ready` when each volume of the state file was tried once; one that fails is tried again every second. SIGTERM and SIGINT
-end it: requests in flight are answered first, then unused volumes are detached; the state file keeps them for the next start.
-A volume that a virtual machine or a process still uses stays attached.
+Anyone who can write to the control socket can attach any volume. Only the socket's owner and
+the --control-group can write to it.
+The daemon prints `ready` after it has tried each volume in the state file once, and retries
+failed volumes every second. On SIGTERM or SIGINT, it completes the requests in flight, detaches
+unused volumes and exits. The state file keeps those volumes for the next start. A volume that a
+VM or a process still uses stays attached.
 
 With --nvme-listen it also serves the cluster's NVMe exports, and hands them to other gateways before it ends. See: ogee nvme --help";
 
@@ -50,7 +53,8 @@ pub(crate) const HOOK_HELP: &str = "\
 Set-up, once per host (`make install-units` does it): a file in /etc/libvirt/hooks/qemu.d with
   exec ogee daemon libvirt-hook --control /run/ogee/host.control \"$@\"
 
-A disk whose socket lies beside the control socket is served, if it is named as by `ogee volume libvirt-xml`. See docs/guide/libvirt.md";
+The hook serves each disk whose socket is in the same folder as the control socket and has the
+name that `ogee volume libvirt-xml` prints. See docs/guide/libvirt.md";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ControlArgs {

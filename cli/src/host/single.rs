@@ -62,7 +62,8 @@ pub(crate) struct VhostBlkArgs {
     /// start normally
     #[arg(long)]
     upgrade: bool,
-    /// Remember in this folder which volume a name means, and keep to it after a rename; for units
+    /// Record each volume's disk id in this folder, so that the name still finds the same volume
+    /// after a rename; for systemd units
     #[arg(long, value_name = "DIR")]
     pin_dir: Option<PathBuf>,
     /// Fail an IO after this long (30s, 5m); by default the guest waits forever

@@ -23,11 +23,13 @@ Examples:
 pub(crate) enum MdsCommand {
     /// List the MDS nodes with their address, role and state
     #[command(after_help = "Example:\n  ogee admin mds ls --json\n\n\
-        The leader and the voters decide; a learner has all metadata and takes the vote of one that is removed or lost.")]
+        The leader and the voters form the Raft quorum. A learner has all metadata, and becomes\n\
+        a voter when another voter is removed or lost.")]
     Ls,
     /// Remove a node permanently; its id is never reused
     #[command(after_help = "Example:\n  ogee admin mds rm 3\n\n\
-        It is refused while the others would have no majority. The process of the node ends by itself.")]
+        The command is refused if the remaining nodes would have no majority. The removed node's\n\
+        process exits by itself.")]
     Rm {
         /// Node id; see: ogee admin mds ls
         #[arg(value_parser = clap::value_parser!(u32).range(1..))]
@@ -43,7 +45,8 @@ pub(crate) enum MdsCommand {
     /// Rebuild the metadata from its newest copy and the chunkservers' state
     #[command(
         after_help = "Examples:\n  ogee admin mds recover --dry-run    # what would be recovered, and what not\n  ogee admin mds recover\n\n\
-        For metadata that is lost, or older than the cluster: `ogee status` says so. Guests keep running meanwhile.\n\
+        Use this when `ogee status` reports that the metadata is lost or outdated. Guests keep\n\
+        running during the recovery.\n\
         \nIf most MDS nodes are lost permanently, first stop the others. Then, on one of their hosts:\n  \
         mv -T /var/lib/ogee/mds /var/lib/ogee/mds.old\n  \
         ogee setup ADDRESS --new-mds --start\n\

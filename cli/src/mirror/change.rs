@@ -34,7 +34,7 @@ pub(crate) struct ChangeArgs {
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Damage {
-    /// Even if a loss at this site has corrupted the last sync
+    /// Continue even if data loss at this site has corrupted the last sync
     #[arg(long)]
     accept_damage: bool,
 }

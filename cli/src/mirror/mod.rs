@@ -35,7 +35,7 @@ pub(crate) enum MirrorCommand {
         after_help = "Example:\n  ogee mirror status prod"
     )]
     Status(Conditions),
-    /// Run a sync now, and wait until the secondary has all writes so far; at either site
+    /// Sync now, and wait until the secondary has all writes so far; works at either site
     #[command(after_help = "Example:\n  ogee mirror sync prod --timeout 10m")]
     Sync(ChangeArgs),
     /// At the secondary: compare its data with the source's, and report differences
@@ -62,7 +62,7 @@ They become secondaries once the other site is primary. The rest of each group i
     Demote {
         #[command(flatten)]
         args: ChangeArgs,
-        /// Take them from their clients; a guest that runs there loses its disk
+        /// Detach the volumes from their clients; a running guest loses its disk
         #[arg(long)]
         force: bool,
     },
@@ -75,13 +75,13 @@ The rest of each group is promoted too.")]
     Promote {
         #[command(flatten)]
         args: ChangeArgs,
-        /// Continue from the last whole sync without the other site; its guests must be off
+        /// Promote from the last complete sync without the other site, whose guests must be stopped
         #[arg(long)]
         force: bool,
         #[command(flatten)]
         damage: Damage,
     },
-    /// Give demoted or differing volumes the other site's content; theirs stays as a snapshot
+    /// Overwrite demoted or diverged volumes from the other site; a snapshot keeps the old data
     #[command(after_help = "Example:\n  ogee mirror resync prod")]
     Resync {
         #[command(flatten)]
@@ -90,7 +90,7 @@ The rest of each group is promoted too.")]
         #[arg(long)]
         force: bool,
     },
-    /// Clone the last whole sync of secondaries for a test, while mirroring continues
+    /// Test a failover on clones of the last complete sync, while mirroring continues
     #[command(after_help = "Example:\n  ogee mirror rehearse prod --name trial")]
     Rehearse {
         #[command(flatten)]
@@ -107,16 +107,16 @@ The rest of each group is promoted too.")]
         /// The rehearsal
         #[arg(default_value = "rehearsal", value_parser = names::plain)]
         name: String,
-        /// Take them from their guests
+        /// Detach the clones even from running guests
         #[arg(long)]
         force: bool,
     },
-    /// Make mirrored volumes ordinary ones; a secondary keeps its last whole sync
+    /// Stop mirroring volumes; a secondary keeps the data of its last complete sync
     #[command(after_help = "Example:\n  ogee mirror stop prod/old")]
     Stop {
         #[command(flatten)]
         args: ChangeArgs,
-        /// Even if the other site still mirrors them
+        /// Stop even if the other site still mirrors the volumes
         #[arg(long)]
         force: bool,
         #[command(flatten)]

@@ -14,10 +14,10 @@ use serde_json::json;
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum PeerCommand {
-    /// Make the token with which another cluster pairs with this one
+    /// Create a token that lets another cluster pair with this one
     #[command(after_help = "Examples:\n  ogee peer invite paris\n  \
         ogee peer invite paris --advertise gateway.example:17400\n\n\
-        Then type the printed command on the other cluster. It must reach TCP port 7400 here.\n\
+        Then run the printed command on the other cluster. It must reach TCP port 7400 here.\n\
         A peer sees no volume until a policy mirrors it.\n\
         To replace a peer's keys, or to restore them after `revoke` or `ogee admin mds recover`, pair\n\
         again under the same names. The mirrors continue.")]
@@ -25,7 +25,8 @@ pub(crate) enum PeerCommand {
         /// What you call the other cluster
         #[arg(value_parser = names::plain)]
         name: String,
-        /// Where it reaches this cluster; by default at the hosts that run snapclone
+        /// The address at which the peer reaches this cluster; by default the hosts that run
+        /// snapclone
         #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
         advertise: Vec<String>,
     },
@@ -42,11 +43,11 @@ pub(crate) enum PeerCommand {
         #[arg(value_parser = names::plain)]
         name: String,
     },
-    /// Change its addresses, or how many syncs of its volumes are kept here; pause and resume
+    /// Change a peer's addresses and mirror settings, or pause and resume mirroring from it
     #[command(after_help = "Examples:\n  ogee peer set berlin --address gateway.example\n  \
         ogee peer set berlin --address auto")]
     Set(SetArgs),
-    /// Lock a peer out now; its mirrors wait until you pair again
+    /// Revoke a peer's access now; its mirrors pause until you pair again
     #[command(after_help = "Example:\n  ogee peer revoke paris")]
     Revoke {
         /// The peer
@@ -69,10 +70,10 @@ pub(crate) struct AddArgs {
     name: String,
     /// From `ogee peer invite` there; - reads it from standard input
     token: String,
-    /// Where this cluster reaches it; by default where it says
+    /// The peer's address; by default the one that the peer advertises
     #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
     address: Vec<String>,
-    /// Where it reaches this cluster; by default at the hosts that run snapclone
+    /// The address at which the peer reaches this cluster; by default the hosts that run snapclone
     #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
     advertise: Vec<String>,
     /// Wait this long for its answer
@@ -86,13 +87,13 @@ pub(crate) struct SetArgs {
     /// The peer
     #[arg(value_parser = names::plain)]
     name: String,
-    /// Where this cluster reaches it, or auto
+    /// The peer's address, or auto
     #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
     address: Vec<String>,
-    /// Where it reaches this cluster, or auto
+    /// The address at which the peer reaches this cluster, or auto
     #[arg(long, value_name = "HOST[:PORT]", value_delimiter = ',')]
     advertise: Vec<String>,
-    /// Make the open token void, and keep the present keys
+    /// Cancel the pending pairing token, and keep the current keys
     #[arg(long)]
     cancel_token: bool,
     #[command(flatten)]

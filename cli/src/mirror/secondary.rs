@@ -21,16 +21,18 @@ pub(crate) struct SecondaryArgs {
     /// Bytes per second on the link, such as 20M; 0 means no limit
     #[arg(long, value_name = "BYTES", value_parser = parse_rate)]
     bandwidth: Option<u64>,
-    /// The pool of new volumes; with '', the one of the same name, or the only one
+    /// The pool for new secondary volumes; '' selects the pool with the same name as at the source,
+    /// or the only pool
     #[arg(long)]
     pool: Option<String>,
     /// Put the volumes below this folder; with '', they keep their paths
     #[arg(long, value_parser = names::folder)]
     folder: Option<String>,
-    /// Pull nothing until --resume
+    /// Pause mirroring from this peer until --resume
     #[arg(long, conflicts_with = "resume")]
     pause: bool,
-    /// Pull again; at the site that made the token, begin to take the peer's volumes
+    /// Resume mirroring from this peer. At the site that created the token, this also starts
+    /// accepting the peer's volumes
     #[arg(long)]
     resume: bool,
     #[command(flatten)]

@@ -30,8 +30,9 @@ Examples:
   ogee volume map --all                                    # what /etc/ogee/nbdtab lists, as at boot
   ogee volume map team/db --foreground                     # for a systemd unit
 
-It needs root and the kernel's module nbd. A server runs in the background and is started again when it dies: IO waits meanwhile.
-A volume that is mapped already stays as it is. Lines of the table: VOLUME[@SNAPSHOT] DEVICE or -, options without dashes:
+Mapping needs root and the nbd kernel module. An NBD server runs in the background; if it dies,
+IO waits until it has been restarted. A volume that is already mapped is left unchanged.
+Each line of the --table file has VOLUME[@SNAPSHOT], a device or -, and options without dashes:
   team/db  /dev/nbd0  connections=8,timeout=30";
 
 pub(crate) const UNMAP_EXAMPLES: &str = "\
@@ -45,10 +46,10 @@ pub(crate) struct MapArgs {
     /// The volume or snapshot to map
     #[arg(value_name = "VOLUME[@SNAPSHOT]", value_parser = VolumeRef::parse, required_unless_present = "all")]
     volume: Option<VolumeRef>,
-    /// Map every entry of the table
+    /// Map every volume that is listed in the --table file
     #[arg(long, conflicts_with_all = ["volume", "foreground"])]
     all: bool,
-    /// The table for --all
+    /// The file that lists the volumes for --all
     #[arg(long, value_name = "FILE", default_value = TABLE_DEFAULT, requires = "all")]
     table: PathBuf,
     #[command(flatten)]
@@ -56,7 +57,8 @@ pub(crate) struct MapArgs {
     /// Stay in the foreground and maintain the mapping until SIGTERM; the device stays attached
     #[arg(long)]
     foreground: bool,
-    /// Remember in this folder which volume a name means, and keep to it after a rename; for units
+    /// Record each volume's disk id in this folder, so that the name still finds the same volume
+    /// after a rename; for systemd units
     #[arg(long, value_name = "DIR")]
     pin_dir: Option<PathBuf>,
     #[command(flatten)]

@@ -32,12 +32,16 @@ Examples:
   ogee daemon nbd vm1 golden@v1 --listen 127.0.0.1:10809
   ogee daemon nbd team/db --listen 10.0.0.5:10809 --server-tls /etc/ogee/tls
 
-An export has the name it has here: nbd://127.0.0.1:10809/golden@v1. With one volume the empty name is that one too.
-Snapshots are read-only, volumes with --read-only. What changed since an earlier snapshot of the volume, as of the start, is in
-the metadata context qemu:dirty-bitmap:SNAPSHOT. Without --socket and --listen the sockets come from systemd (LISTEN_FDS).
-Without --server-tls whoever can connect can read and write: then serve on a UNIX socket, on loopback or in a private network.
+Each export is named as on the command line: nbd://127.0.0.1:10809/golden@v1. A single export is
+also the default export. Snapshots are always read-only. The metadata context
+qemu:dirty-bitmap:SNAPSHOT shows what changed since an earlier snapshot of the volume, as of the
+daemon's start.
+Without --socket and --listen, the daemon uses systemd socket activation (LISTEN_FDS).
+Without --server-tls, anyone who can connect can read and write, so use a UNIX socket, loopback
+or a private network.
 
-It prints `ready` and the addresses. SIGTERM and SIGINT end it: requests in flight are answered first.";
+The daemon prints `ready` and its addresses. On SIGTERM or SIGINT, it completes the requests in
+flight and exits.";
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ServeArgs {
@@ -46,7 +50,8 @@ pub(crate) struct ServeArgs {
     volumes: Vec<VolumeRef>,
     #[command(flatten)]
     claim: options::ClaimArgs,
-    /// Remember in this folder which volume a name means, and keep to it after a rename; for units
+    /// Record each volume's disk id in this folder, so that the name still finds the same volume
+    /// after a rename; for systemd units
     #[arg(long, value_name = "DIR")]
     pin_dir: Option<PathBuf>,
     /// Refuse the volume if it has changed since the last server on the socket; for `volume map`

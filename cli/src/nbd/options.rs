@@ -46,7 +46,7 @@ pub(crate) struct ClaimArgs {
     /// Attach for this claim of a container orchestrator, which then owns the volume
     #[arg(long, value_name = "ID")]
     claim: Option<String>,
-    /// What people call the claim; by default its id
+    /// A display name for the claim; by default its id
     #[arg(long, value_name = "NAME", requires = "claim")]
     claim_name: Option<String>,
 }

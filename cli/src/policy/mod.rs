@@ -37,11 +37,11 @@ A policy named TENANT/NAME belongs to that tenant, whose operators can change it
         name: String,
         #[command(flatten)]
         settings: Settings,
-        /// Begin no run until it is resumed
+        /// Create the policy paused, so that it takes no snapshots or backups until you resume it
         #[arg(long)]
         paused: bool,
     },
-    /// Change a policy; what you do not name stays
+    /// Change a policy; settings that you omit are unchanged
     #[command(after_help = "Examples:
   ogee policy set nightly --at 03:30 --bandwidth 200M
   ogee policy set nightly --keep daily=14,yearly=0        # the other rules stay; 0 removes one
@@ -74,7 +74,7 @@ deletes backups or snapshots, that leaves volumes without them, or that ends mir
     /// List the volumes, each with its policies and its last good backup
     #[command(after_help = "Examples:\n  ogee policy volumes\n  ogee policy volumes --uncovered")]
     Volumes(VolumesArgs),
-    /// Run a run now, even of a paused policy, and wait for it; fails if a volume fails
+    /// Run a policy now, even if it is paused, and wait for it; fails if any volume fails
     #[command(after_help = "Example:\n  ogee policy run nightly")]
     Run {
         /// The policy
@@ -86,7 +86,7 @@ deletes backups or snapshots, that leaves volumes without them, or that ends mir
     /// Start no more snapshots and backups; running ones and mirrors continue
     #[command(after_help = "Example:\n  ogee policy pause nightly")]
     Pause(NamesArgs),
-    /// Let paused policies run again, from their next time
+    /// Resume paused policies, starting at their next scheduled time
     #[command(after_help = "Example:\n  ogee policy resume --all")]
     Resume(NamesArgs),
     /// Remove a policy and end its mirrors; its snapshots and backups stay

@@ -43,7 +43,7 @@ pub(crate) struct Removals {
     /// Drop the --label or --except-label with this key; may be repeated
     #[arg(long, value_name = "KEY")]
     remove_label: Vec<String>,
-    /// Take back a --volume; may be repeated
+    /// Stop selecting a volume that was added with --volume; may be repeated
     #[arg(long, value_name = "VOLUME", value_parser = VolumePath::parse)]
     remove_volume: Vec<VolumePath>,
     /// Drop --all, the folders, the labels and the tenant; what --volume has selected stays

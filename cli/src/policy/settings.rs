@@ -16,7 +16,7 @@ use ogee_snapclone::RepoLocation;
 pub(crate) struct Settings {
     #[command(flatten)]
     pub(super) choice: VolumeChoice,
-    /// Take all volumes at one instant; the disks of one VM always are
+    /// Snapshot all selected volumes at the same instant, as is always done for the disks of one VM
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     together: Option<bool>,
     /// Run every day at this time

@@ -40,7 +40,7 @@ pub(crate) struct MoveArgs {
     /// Then move its clones and their clones, one at a time; they continue to share their data
     #[arg(long, conflicts_with_all = ["no_wait", "cancel"])]
     with_clones: bool,
-    /// Only say what the move would copy, and what sharing it would end
+    /// Only show what would be copied, and which data would no longer be shared
     #[arg(long)]
     dry_run: bool,
     /// Start the move, and do not wait for it

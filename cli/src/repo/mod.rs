@@ -25,7 +25,7 @@ use std::path::PathBuf;
 
 #[derive(Debug, Clone, Subcommand)]
 pub(crate) enum RepoCommand {
-    /// Check or create a repository, and give all hosts that need it access under a name
+    /// Add a backup repository to the cluster under a name, creating it if necessary
     #[command(after_help = "Examples:
   ogee repo add main s3://backup/ogee --endpoint https://s3.example.org --save main.toml
   ogee repo add nas file:///srv/backup --save nas.toml     # a folder that all storage hosts share
@@ -35,7 +35,7 @@ S3 credentials come from --credentials, from AWS_ACCESS_KEY_ID and AWS_SECRET_AC
 ~/.aws/credentials. A new repository is encrypted with a new key. Keep the file of --save outside
 this site, because the backups cannot be restored without it once the cluster is lost.")]
     Add(change::AddArgs),
-    /// List the repositories, and whether the snapclones can use them
+    /// List the repositories, and whether the snapclone workers can access them
     #[command(after_help = "Example:\n  ogee repo ls")]
     Ls,
     /// Show a repository's settings, what depends on it, and its state on each host
@@ -50,7 +50,7 @@ this site, because the backups cannot be restored without it once the cluster is
         #[arg(long, value_name = "FILE")]
         save: Option<PathBuf>,
     },
-    /// Change how hosts reach a repository; what you do not name stays
+    /// Change how hosts access a repository; settings that you omit are unchanged
     #[command(after_help = "Examples:
   ogee repo set main --credentials new-credentials --save main.toml
   ogee repo set main --endpoint https://s3.example.net --save main.toml

@@ -45,8 +45,9 @@ pub(crate) struct Settings {
     /// Store no secret in the cluster. Each host reads --key-file and --credentials at these paths
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(super) host_local: Option<bool>,
-    /// Give a hypervisor the keys also for the lazy restore of a tenant's volume. A tenant can then
-    /// direct them to any of your hypervisors
+    /// Also give the repository's keys to hypervisors that attach a tenant's lazily restored
+    /// volume. The keys open all backups, and a tenant can have them sent to any of your
+    /// hypervisors
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(super) for_tenant_volumes: Option<bool>,
 }

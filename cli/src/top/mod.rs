@@ -44,7 +44,7 @@ pub(crate) struct TopArgs {
     /// What to list
     #[arg(default_value = "volumes")]
     view: View,
-    /// The order; the most comes first
+    /// Sort by this value, highest first
     #[arg(long, value_name = "KEY", default_value = "load")]
     sort: SortKey,
     /// Only rows with this text in their first or last column
@@ -57,7 +57,7 @@ pub(crate) struct TopArgs {
     /// Print one table and exit, as with --json or without a terminal
     #[arg(long)]
     once: bool,
-    /// The rows of that table
+    /// Maximum number of rows when printing a single table
     #[arg(long, short = 'n', value_name = "N", default_value_t = 20)]
     limit: usize,
 }

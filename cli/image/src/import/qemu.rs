@@ -158,7 +158,8 @@ impl QemuImage {
                     let file =
                         if file == Path::new(&self.seen_as) { self.path.as_path() } else { file };
                     return Err(fail::usage(format!(
-                        "{} is truncated: some of its data lie beyond its end; get it again",
+                        "{} is truncated: some of its data is beyond the end of the file; download \
+                         or copy it again",
                         file.display()
                     )));
                 }

@@ -36,7 +36,8 @@ pub enum Qcow2Error {
     },
     /// Something lies beyond the end of the file.
     #[error(
-        "{what} at byte {offset} lies beyond the end of the file ({file_bytes} bytes): the image is truncated"
+        "{what} at byte {offset} is beyond the end of the file ({file_bytes} bytes): the image is \
+         truncated"
     )]
     Truncated {
         /// The structure being read.
