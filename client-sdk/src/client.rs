@@ -86,7 +86,7 @@ impl Client {
         if self.0.process == std::process::id() {
             return Ok(());
         }
-        let text = "this handle was made before a fork; connect again in the child process";
+        let text = "this handle was created before a fork; connect again in the child process";
         Err(Error::new(ErrorKind::Forked, text))
     }
 

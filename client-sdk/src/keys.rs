@@ -62,7 +62,7 @@ impl Client {
             let action = format!("rekey {}", found.path);
             let Some(present) = found.key else {
                 let advice =
-                    "make an encrypted copy: ogee volume clone VOLUME@SNAPSHOT NEW --encrypt KEY";
+                    "create an encrypted copy: ogee volume clone VOLUME@SNAPSHOT NEW --encrypt KEY";
                 let text = format!("{action}: it is not encrypted; {advice}");
                 return Err(Error::new(ErrorKind::InvalidArgument, text));
             };

@@ -321,7 +321,8 @@ impl Volume {
         let mut size = open.size.clone();
         self.run(async move {
             let grown = size.wait_for(|size| *size >= size_bytes);
-            let text = "resize: the volume has grown, but this handle was not told; open it again";
+            let text = "resize: the volume has grown, but this handle has not learned the new \
+                size; open it again";
             let told = tokio::time::timeout(MDS_CALL_TIMEOUT, grown).await;
             told.map(drop).map_err(|_| Error::new(ErrorKind::Unavailable, text))
         })

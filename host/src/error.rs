@@ -160,8 +160,8 @@ pub enum HostError {
     #[error("already mapped on /dev/nbd{0}")]
     MappedAlready(u32),
     #[error(
-        "it ends within a block, so the device would lack its last sectors; leave out \
-         --block-size, or: ogee volume resize VOLUME --size {}K",
+        "the volume's size is not a multiple of the block size, so the device would lack its last \
+         sectors; leave out --block-size, or: ogee volume resize VOLUME --size {}K",
         whole >> 10
     )]
     PartialBlock { whole: u64 },

@@ -20,7 +20,7 @@ impl Index {
     /// What to tell a user who has found this backup damaged.
     pub fn damage_advice(&self) -> String {
         format!(
-            "backup {} is damaged; if its volume is still whole, back it up again with --full; \
+            "backup {} is damaged; if its volume is still intact, back it up again with --full; \
              otherwise choose another: ogee backup ls {}",
             self.id, self.disk
         )

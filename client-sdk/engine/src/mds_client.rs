@@ -308,7 +308,7 @@ impl MdsClient {
         let mut task = AbortOnDrop(self.0.control.spawn(async move { this.run(rpc, ask).await }));
         (&mut task.0)
             .await
-            .unwrap_or_else(|_| Err(MdsCallError::unknown(rpc, "the control thread has ended")))
+            .unwrap_or_else(|_| Err(MdsCallError::unknown(rpc, "the control thread has exited")))
     }
 
     async fn run<T>(

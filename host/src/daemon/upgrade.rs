@@ -80,7 +80,7 @@ pub enum UpgradeError {
          its guests, then restart it"
     )]
     Version { theirs: u32 },
-    #[error("it serves something else, or with other options ({theirs}); use those")]
+    #[error("it serves something else, or with other options ({theirs}); use the same arguments")]
     OtherSubject { theirs: String },
     #[error(
         "as the NVMe gateway {name} at {addr}, it is the only path of connected hosts; keep its \
@@ -93,13 +93,13 @@ pub enum UpgradeError {
     OtherUser { uid: u32 },
     #[error("systemd runs it; run: systemctl reload ogee-host")]
     OutsideUnit,
-    #[error("the other daemon has ended or given up; see its log")]
+    #[error("the other daemon has exited or abandoned the upgrade; see its log")]
     Closed,
     #[error("it keeps serving: {reason}; try again later")]
     Refused { reason: String },
     #[error("stopped by a signal")]
     Stopped,
-    #[error("waited in vain for {what}")]
+    #[error("timed out waiting for {what}")]
     TimedOut { what: &'static str },
     #[error("listen for metrics on {addr}")]
     Metrics { addr: SocketAddr, source: io::Error },

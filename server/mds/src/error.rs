@@ -94,8 +94,9 @@ pub enum MdsError {
     },
     /// The other nodes were wiped or restored from older copies and lost changes that this one has.
     #[error(
-        "MDS node {node} knows changes that the other nodes have lost; if `ogee status` asks for it, type `ogee admin mds recover`; \
-         then move {} away and start this node again: it joins as a new one", dir.display()
+        "MDS node {node} has changes that the other nodes have lost; if `ogee status` asks for it, \
+         run `ogee admin mds recover`; then move {} away and start this node again: it joins as a \
+         new one", dir.display()
     )]
     LogDivergence {
         /// Its number.
@@ -106,8 +107,8 @@ pub enum MdsError {
     /// The data directory has lost something that this node acknowledged.
     #[error(
         "{} is damaged ({why}); if `ogee admin mds ls` answers, move it away, start this node with \
-         `bootstrap = true`, and type `ogee admin mds rm` with its old number; otherwise see: ogee admin \
-         mds recover --help", dir.display()
+         `bootstrap = true`, and run `ogee admin mds rm` with its old number; otherwise see: ogee \
+         admin mds recover --help", dir.display()
     )]
     Damaged {
         /// Its directory.

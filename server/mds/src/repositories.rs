@@ -229,7 +229,8 @@ impl Repositories {
             tasks += usize::from(row.is_some_and(|row| row.repository == old.name));
         }
         if tasks > 0 {
-            losses.push(format!("unfinished tasks that need the repository cannot end: {tasks}"));
+            losses
+                .push(format!("unfinished tasks that need the repository cannot finish: {tasks}"));
         }
         if old.stores_key {
             losses.push(key_loss(&old.name));

@@ -168,8 +168,8 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value> {
         let count = report.damaged;
         let first = chain(first);
         let why = format!(
-            "backup {id} is damaged: {count} objects are missing or damaged: {first}; \
-             make a new one: ogee backup create VOLUME --full"
+            "backup {id} is damaged: {count} objects are missing or damaged: {first}; create a new \
+             one: ogee backup create VOLUME --full"
         );
         return Err(TaskFailure::Final(why));
     }

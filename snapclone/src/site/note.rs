@@ -45,14 +45,15 @@ pub enum SiteNote {
     NotTheNewest { path: String, unix_ms: u64, newest: BackupId },
     #[error("{path} is as of {}, from the backup that its clones needed", date(*.unix_ms))]
     AsItsClonesSawIt { path: String, unix_ms: u64 },
-    #[error("the disks of VM {vm} are not of one instant")]
+    #[error("the disks of VM {vm} are not from the same point in time")]
     SplitVm { vm: String },
     #[error("an earlier volume called {was} comes back as {path}")]
     NameReused { was: String, path: String },
     #[error("{was} is here already, as {path}")]
     PresentAs { was: String, path: String },
     #[error(
-        "{path} comes back as a full copy: its parent has no good backup, or a pool move parted them"
+        "{path} comes back as a full copy: its parent has no good backup, or a pool move separated \
+         them"
     )]
     FullCopy { path: String },
     #[error("{path}@{snapshot} does not come back: this snapshot has no good backup")]

@@ -71,7 +71,7 @@ pub enum CommandRefusal {
     BadSize { size_bytes: u64, sector_bytes: u32 },
     #[error("a volume cannot shrink from {} to {}", ByteLen(*from_bytes), ByteLen(*to_bytes))]
     Shrink { from_bytes: u64, to_bytes: u64 },
-    #[error("{0} lies behind the end of the volume")]
+    #[error("{0} is beyond the end of the volume")]
     BehindEnd(SegmentIndex),
     #[error(
         "{id} holds replicas of pool {pool}, and cannot join another one before it is drained; \
@@ -98,14 +98,15 @@ pub enum CommandRefusal {
     LeavesTenant(String),
     #[error("it has volumes; see: ogee volume ls {0} -r, ogee snapshot ls, ogee trash ls")]
     TenantInUse(String),
-    #[error("there is no tenant {0:?}; make it: ogee tenant create {0}")]
+    #[error("there is no tenant {0:?}; create it: ogee tenant create {0}")]
     NoSuchTenant(String),
     #[error("nobody has joined as {0}; see: ogee access ls")]
     NoSuchMember(String),
     #[error("a volume has at most {HOSTS_PER_VOLUME_MAX} hosts; see: ogee access group --help")]
     TooManyHosts,
     #[error(
-        "{depth} layers would lie under it, at most {ANCESTRY_DEPTH_MAX} are allowed; the cluster is flattening one of them by itself: try again in a few minutes"
+        "{depth} layers would be below it, but at most {ANCESTRY_DEPTH_MAX} are allowed; the \
+         cluster is flattening one of them automatically, so try again in a few minutes"
     )]
     TooDeep { depth: u32 },
     #[error("a volume has at most {SNAPSHOTS_PER_VOLUME_MAX} snapshots")]
@@ -114,7 +115,7 @@ pub enum CommandRefusal {
     NotReady { name: String },
     #[error("the volume changed meanwhile ({layer}, {seq}); try again")]
     Moved { layer: LayerId, seq: VolumeSeq },
-    #[error("a snapshot of the volume is being made; try again")]
+    #[error("a snapshot of the volume is being created; try again")]
     SnapshotInProgress,
     #[error("the chunkservers changed meanwhile; try again")]
     PlanOutdated,
@@ -137,15 +138,17 @@ pub enum CommandRefusal {
         "{FLATTENS_MAX} volumes are being flattened; wait for one of them, or cancel it: ogee volume flatten VOLUME --cancel"
     )]
     TooManyFlattens,
-    #[error("there is no {0}; those that ended long ago are forgotten")]
+    #[error("there is no {0}; tasks that finished long ago are no longer recorded")]
     NoSuchServiceTask(ServiceTaskId),
-    #[error("its key is that of {0}, which is about something else")]
+    #[error("its key is already used by {0}, which is a different request")]
     ServiceTaskKeyTaken(ServiceTaskId),
-    #[error("{SERVICE_TASKS_OPEN_MAX} tasks have not ended; is a snapclone running?")]
+    #[error(
+        "{SERVICE_TASKS_OPEN_MAX} tasks are unfinished, which is the limit; is a snapclone running?"
+    )]
     TooManyServiceTasks,
     #[error("{task} has ended or belongs to another instance (fence {fence})")]
     ServiceTaskFenced { task: ServiceTaskId, fence: u64 },
-    #[error("{0} was taken or ended meanwhile; try again")]
+    #[error("{0} was claimed by a worker or finished in the meantime; try again")]
     ServiceTaskTaken(ServiceTaskId),
     #[error("nobody wished {0} to be cancelled")]
     ServiceTaskNotCancelled(ServiceTaskId),
@@ -168,8 +171,9 @@ pub enum CommandRefusal {
     )]
     NeedsBackup { repository: String },
     #[error(
-        "the metadata is older than the cluster: {chunkserver} has seen newer; until it is recovered nothing is made, attached \
-         or deleted, and running guests continue: ogee admin mds recover"
+        "the metadata is older than the cluster: {chunkserver} has seen newer; until it is \
+         recovered nothing can be created, attached or deleted, and running guests continue: ogee \
+         admin mds recover"
     )]
     Outdated { chunkserver: ChunkserverId },
     #[error("{replica} belongs to {copyset}, which needs it")]
@@ -179,7 +183,8 @@ pub enum CommandRefusal {
     #[error("the metadata is as new as the cluster: there is nothing to recover")]
     NotOutdated,
     #[error(
-        "{addr} is the address of {id} (host {host}), and this one comes with an empty data folder: is its disk mounted?"
+        "{addr} is the address of {id} (host {host}), but this chunkserver has an empty data \
+         folder: is its disk mounted?"
     )]
     AddressTaken { id: ChunkserverId, addr: String, host: String },
     #[error("there is no MDS node {0}; see: ogee admin mds ls")]
@@ -195,7 +200,7 @@ pub enum CommandRefusal {
     #[error("{0} was declared lost; its disk can only come back empty, with --new-disk")]
     DeclaredLost(ChunkserverId),
     #[error(
-        "the volume belongs to {owner}; use a clone of it, or if that owner needs it no more: \
+        "the volume belongs to {owner}; use a clone of it, or if that owner no longer needs it: \
          ogee volume hand-over id:{volume} --to-nobody"
     )]
     Owned { owner: Owner, volume: u64 },

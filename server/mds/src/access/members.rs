@@ -158,7 +158,8 @@ impl Members {
         if !who.name.starts_with(CSI_PREFIX) {
             return Ok(());
         }
-        let why = "those that begin with csi_ are for `ogee daemon csi secret`; choose another";
+        let why = "names that begin with csi_ are reserved for `ogee daemon csi secret`; choose \
+            another";
         names::require(who.enrolls_nodes(), "name", why)?;
         let is_free = self.members()?.keys().all(|other| other.name != who.name || other == who);
         names::require(is_free, "name", "another tenant's controller has it; choose another")
@@ -239,7 +240,7 @@ impl Members {
         // The connection may have outlasted it.
         let (Holder::Invited(who), false) = (&invitation.holder, invitation.life.left().is_zero())
         else {
-            let why = "has expired; make a new one: ogee access invite ROLE";
+            let why = "has expired; create a new one: ogee access invite ROLE";
             return Err(CommandRefusal::denied(&"this token", why).into());
         };
         self.lead_to_admit(who).await?;

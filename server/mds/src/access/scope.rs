@@ -194,7 +194,8 @@ impl ScopeCheck<'_> {
     /// or crowd out those that a policy keeps.
     fn snapshot_name(&self, name: &str) -> Result<()> {
         if name.starts_with(TASK_SNAPSHOT) || policy_of_snapshot(name).is_some() {
-            let why = "may not name a snapshot like those of policies; choose another name";
+            let why = "may not name a snapshot in the format that policies use; choose another \
+                name";
             return Err(CommandRefusal::denied(self.who, why).into());
         }
         Ok(())
@@ -401,7 +402,7 @@ impl ScopeCheck<'_> {
             // A repeated request must get its first answer.
             if present.len() >= TENANT_POLICIES_MAX && !tx.has::<PolicyNameRow>(&spec.name)? {
                 let why =
-                    format!("may make {TENANT_POLICIES_MAX} policies; for more, ask an admin");
+                    format!("may create {TENANT_POLICIES_MAX} policies; for more, ask an admin");
                 return Err(CommandRefusal::denied(self.who, &why).into());
             }
             Ok(())

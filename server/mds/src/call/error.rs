@@ -60,8 +60,7 @@ pub(crate) enum CallError {
     #[error("issue a certificate")]
     Issue(#[source] Box<ogee_network::net::TlsError>),
     #[error(
-        "{0} is a storage host that runs; drain its disks and stop it first: ogee host drain \
-         --help"
+        "{0} is a running storage host; drain its disks and stop it first: ogee host drain --help"
     )]
     RevokesStorage(String),
     #[error("plan copysets")]
@@ -119,8 +118,9 @@ pub(crate) enum CallError {
     OlderDaemons { daemons: Vec<String> },
     /// The upgrade cannot be finalised: the builds of these daemons are unknown.
     #[error(
-        "{} silent, so nobody knows the version: start {} with the new one. What is lost permanently can be left out: \
-         add --without-silent", all(daemons), if daemons.len() == 1 { "it" } else { "them" }
+        "{} silent, so the version is unknown: start {} with the new version. To ignore daemons \
+         that are permanently lost, add \
+         --without-silent", all(daemons), if daemons.len() == 1 { "it" } else { "them" }
     )]
     SilentDaemons { daemons: Vec<String> },
     #[error(
@@ -204,13 +204,13 @@ pub(crate) enum CallError {
     Held { by: String, silent_s: u64, left_s: u64 },
     /// Chunkservers that the MDS does not hear may still hear the client.
     #[error(
-        "held by {by}, which may live behind chunkservers that the MDS does not hear; try again \
-         when they are back: ogee status"
+        "held by {by}, which may still be using chunkservers that are not reporting to the MDS; \
+         try again when they are back: ogee status"
     )]
     MaybeHeard { by: String },
     #[error(
-        "copyset {copyset} has no majority, so it cannot shut out the last client of {path}, and \
-         nobody could attach the volume; try again when it is back: ogee status"
+        "copyset {copyset} has no majority, so it cannot fence the previous client of {path}, and \
+         no client could then attach the volume; try again when it is back: ogee status"
     )]
     CannotFence { path: String, copyset: u32 },
     #[error("read metadata")]

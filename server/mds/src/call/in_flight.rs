@@ -54,7 +54,7 @@ impl<S> LimitedCalls<S> {
         let CallClass { priority, is_stream, is_renewal } = (self.class_of_path)(path);
         let take = |key: String, max: usize, what: &str| {
             let text =
-                || format!("{who} has {max} {what} open, the limit; end some of its programs");
+                || format!("{who} has {max} {what} open, the limit; stop some of its programs");
             let held = self.open.hold_within(&key, max);
             held.map(|_held| Arc::new(CallPermit { _held }))
                 .ok_or_else(|| Status::resource_exhausted(text()))

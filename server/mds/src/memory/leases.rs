@@ -64,7 +64,7 @@ impl Leases {
         known.retain(|name| !name.is_empty());
         let others = match &known[..] {
             [] => "none runs, or all are busy".to_owned(),
-            known => format!("those that are free have: {}", known.join(", ")),
+            known => format!("the idle snapclones have only: {}", known.join(", ")),
         };
         Some(format!("a snapclone with repository {repository:?}; {others}"))
     }

@@ -375,13 +375,13 @@ impl PeerLink {
         let resync = format!("ogee mirror resync {path}");
         let demote = format!("ogee mirror demote {path}");
         let promote =
-            format!("at the site that shall be primary: ogee mirror promote --force {path}");
+            format!("at the site that should be primary: ogee mirror promote --force {path}");
         let diverged = |place: &str| {
             let state = if here && there { State::SplitBrain } else { State::Diverged };
             let both = if here && there { "both sites were written: " } else { "" };
             let text = format!(
                 "{both}the demoted volume has writes that the other site lacks; to keep them as a \
-                 snapshot and follow that site, type {place}: {resync}"
+                 snapshot and follow that site, run {place}: {resync}"
             );
             Some((state, text))
         };
@@ -390,14 +390,15 @@ impl PeerLink {
             (MirrorRole::Secondary, _) | (_, Theirs::Secondary) => None,
             (MirrorRole::Primary, Theirs::Primary) if here && there => {
                 let text = format!(
-                    "both sites were written, and neither is overwritten; at the one that shall \
-                     give way: {demote}, then: {resync}"
+                    "both sites were written, and neither is overwritten; at the site that should \
+                     become secondary: {demote}, then: {resync}"
                 );
                 Some((State::SplitBrain, text))
             }
             (MirrorRole::Primary, Theirs::Primary) => {
                 let text = format!(
-                    "it is also primary at {peer}; at the site that shall give way: {demote}"
+                    "it is also primary at {peer}; at the site that should become secondary: \
+                     {demote}"
                 );
                 Some((State::TwoPrimaries, text))
             }

@@ -68,7 +68,7 @@ pub(crate) fn checked_filter(filter: VolumeFilter, owner: Option<&str>) -> Resul
     if let Some(own) = owner.or(tenant) {
         let is_inside = |path: &str| path.split('/').next() == Some(own);
         let all_inside = folders.iter().map(String::as_str).chain(tenant).all(is_inside);
-        names::require(all_inside, "selection", "it must lie within the tenant: TENANT/FOLDER")?;
+        names::require(all_inside, "selection", "it must be within the tenant: TENANT/FOLDER")?;
     }
     Ok(VolumeFilter {
         folders,
@@ -137,7 +137,10 @@ impl Timetable {
                 self.cron.find_next_occurrence(&start.to_zoned_datetime(self.zone.clone()), false);
             u64::try_from(next.ok()?.timestamp().as_millisecond()).ok()
         };
-        next().ok_or(CallError::Argument { what: "cron pattern", wanted: "that day never comes" })
+        next().ok_or(CallError::Argument {
+            what: "cron pattern",
+            wanted: "the schedule matches no date",
+        })
     }
 
     pub(super) fn timer(&self, now_unix_ms: u64) -> Result<PolicyTimer> {

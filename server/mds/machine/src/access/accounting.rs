@@ -97,8 +97,8 @@ fn check_own_command(tx: &Tx<'_>, command: &Command, tenant: &str) -> Step<()> {
         for volume in BTreeSet::from_iter(tx.changed_keys::<VolumeRow>().chain(with_snapshots)) {
             if tx.under::<SnapshotNameRow>(&volume)?.len() > TENANT_SNAPSHOTS_MAX {
                 let why = format!(
-                    "may have {TENANT_SNAPSHOTS_MAX} snapshots of one volume, with those in the \
-                     trash; see: ogee trash ls"
+                    "may have {TENANT_SNAPSHOTS_MAX} snapshots of one volume, including those in \
+                     the trash; see: ogee trash ls"
                 );
                 return quotas::refuse(tenant, why);
             }

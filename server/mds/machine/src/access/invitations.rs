@@ -54,7 +54,7 @@ pub(crate) fn add(tx: &mut Tx<'_>, id: &String, row: &InvitationRow, now_unix_ms
 /// Uses an invitation up. The same newcomer may repeat that. Fails with `Denied`.
 pub(crate) fn redeem(tx: &mut Tx<'_>, shown: &ShownInvitation, now_unix_ms: u64) -> Step<()> {
     let refuse = |what: &str| {
-        let why = format!("{what}; make a new one: ogee access invite ROLE");
+        let why = format!("{what}; create a new one: ogee access invite ROLE");
         Err(CommandRefusal::denied(&"this token", &why).into())
     };
     if let Some(used) = tx.get::<UsedInvitationRow>(&shown.id)? {

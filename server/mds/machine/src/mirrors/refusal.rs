@@ -11,7 +11,10 @@ pub enum MirrorRefusal {
     Changed,
     #[error("another worker has taken over, or a volume of this sync has changed")]
     Fenced,
-    #[error("a policy keeps its peer; remove it, or first end its mirrors with --mirror-to off")]
+    #[error(
+        "a policy's peer cannot be changed; remove the policy, or first stop its mirrors with \
+         --mirror-to off"
+    )]
     PolicyChangesPeer,
     #[error("there are at most {max} {what}")]
     TooMany { what: String, max: u32 },
@@ -31,7 +34,7 @@ pub enum MirrorRefusal {
     IsDemoted { path: String },
     #[error("{path} is primary here; stop its guest, then: ogee mirror demote {path}")]
     IsPrimary { path: String },
-    #[error("{path} is not a secondary; type this at the other site")]
+    #[error("{path} is not a secondary; run this command at the other site")]
     NotSecondary { path: String },
     #[error("{path} is a secondary without a whole sync yet; see: ogee mirror status {path}")]
     NoSync { path: String },
@@ -64,7 +67,7 @@ pub enum MirrorRefusal {
     #[error("the peer may not read this; it is not selected, or its sync is over")]
     NotOffered,
     #[error(
-        "{path} is still primary at {peer}; stop its guest, and type there: ogee mirror demote \
+        "{path} is still primary at {peer}; stop its guest, and run there: ogee mirror demote \
          disk:{disk}"
     )]
     StillPrimary { path: String, peer: String, disk: DiskId },

@@ -96,8 +96,9 @@ fn check(tx: &Tx<'_>, sync: &NewSync, source: &SourceVolume) -> Step<()> {
         let is_alive = tx.has::<VolumeRow>(&volume)? && !tx.has::<PurgedVolumeRow>(&volume)?;
         if is_alive || volume.0 > tx.last_id(Counter::Volume)? {
             return blocked(format!(
-                "its disk id is that of id:{} here, which is not mirrored with this peer; give that \
-                 a mirror policy, or end this mirror at the other site: ogee mirror stop disk:{}",
+                "its disk id is that of id:{} here, which is not mirrored with this peer; give \
+                 that a mirror policy, or stop this mirror at the other site: ogee mirror stop \
+                 disk:{}",
                 volume.0, source.disk
             ));
         }
@@ -105,7 +106,7 @@ fn check(tx: &Tx<'_>, sync: &NewSync, source: &SourceVolume) -> Step<()> {
     };
     if tx.expect::<VolumeRow>(&id)?.is_deleted() {
         return blocked(format!(
-            "it is in the trash here; restore it (see: ogee trash ls), or end its mirror at the \
+            "it is in the trash here; restore it (see: ogee trash ls), or stop its mirror at the \
              other site: ogee mirror stop disk:{}",
             source.disk
         ));
@@ -123,7 +124,7 @@ fn check(tx: &Tx<'_>, sync: &NewSync, source: &SourceVolume) -> Step<()> {
     }
     if !templates::is_like(tx, id, &source.options)? {
         return blocked(format!(
-            "it has another key or sector size; to begin anew: ogee mirror stop --force id:{}",
+            "it has another key or sector size; to start over: ogee mirror stop --force id:{}",
             id.0
         ));
     }

@@ -34,7 +34,7 @@ pub enum NvmeRefusal {
     InDoubt(String),
     #[error(
         "{host} may still use the disk; if that host is dead, add --force; otherwise unmount the \
-         disk there, and type there: nvme disconnect -n {nqn}"
+         disk there, and run there: nvme disconnect -n {nqn}"
     )]
     Connected { host: String, nqn: String },
     #[error("there is no NVMe gateway yet; on a host: ogee setup --nvme-gateway ADDRESS --start")]
@@ -56,8 +56,9 @@ pub enum NvmeRefusal {
     #[error("there are {0} gateways, the limit; see: ogee nvme gateway rm --help")]
     TooManyGateways(u64),
     #[error(
-        "the metadata was recovered, and {0} has changed hands since its copy was made; if this \
-         lasts, disconnect the hosts, and export it anew after: ogee nvme rm {0}"
+        "the metadata was recovered, and {0} has been attached again, possibly by another client, \
+         since the metadata copy was saved; if this persists, disconnect the hosts, and export it \
+         again after running: ogee nvme rm {0}"
     )]
     Unclaimed(String),
     #[error(
@@ -65,7 +66,9 @@ pub enum NvmeRefusal {
          and connect the host to all"
     )]
     LastPath(String),
-    #[error("nobody was disallowed, because {name} has no host {host}; see: ogee nvme show {name}")]
+    #[error(
+        "no host was disallowed, because {name} has no host {host}; see: ogee nvme show {name}"
+    )]
     UnknownHost { name: String, host: String },
 }
 

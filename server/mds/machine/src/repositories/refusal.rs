@@ -33,8 +33,8 @@ pub enum RepositoryRefusal {
     )]
     SecretsLost(String),
     #[error(
-        "policy {0} makes backups there; first change its --repo, remove it, or pause it: ogee \
-         policy pause {0}"
+        "policy {0} writes backups to this repository; first change its --repo, remove it, or \
+         pause it: ogee policy pause {0}"
     )]
     UsedByPolicy(String),
 }

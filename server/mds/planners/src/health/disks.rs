@@ -83,7 +83,8 @@ impl DiskFacts {
             _ if self.is_out => "it is out; keep it until status says that it is drained; ".into(),
             Some(DrainObstacle::NoRoom) => "no other disk can take its replicas; ".into(),
             Some(DrainObstacle::MostDisksUnwell) => {
-                "it stays, because most disks of its pool are unwell: look for a common cause; "
+                "it is not drained, because most disks of its pool are unhealthy: look for a \
+                 common cause; "
                     .into()
             }
             Some(DrainObstacle::OtherDrain(other)) => {
@@ -172,7 +173,7 @@ impl DiskFacts {
         let details = [
             (used.other_bytes > 0, &others[..]),
             (used.lacks_inodes, "no inodes are left"),
-            (used.is_ballast_spent, "its ballast is spent"),
+            (used.is_ballast_spent, "its emergency space reserve (ballast) is used up"),
         ];
         let details: Vec<_> = details.into_iter().filter_map(|(is, s)| is.then_some(s)).collect();
         if details.is_empty() {

@@ -199,7 +199,10 @@ pub fn describe_unreadable(kind: mds::ProblemKind, hits: &[Unreadable]) -> Optio
         mds::ProblemKind::PagesLost => (
             "lost on all replicas, and reads fail",
             match hits.iter().all(|hit| hit.snapshot != 0) {
-                true => "use another snapshot or a backup; this ends when the snapshot is deleted",
+                true => {
+                    "use another snapshot or a backup; this problem clears when the snapshot \
+                     is deleted"
+                }
                 false => "restore the files there, or the whole volume: ogee backup restore --help",
             },
         ),

@@ -387,7 +387,7 @@ fn removed_pool(
         // A new pool has its name. Its volumes must not be placed in copysets that are gone.
         let former = format!("removed-{}", id.0);
         if is_reused && !tx.has::<PoolNameRow>(&former)? {
-            found.changes.push(format!("pool {name}: it was made anew; the old one is {former}"));
+            found.changes.push(format!("pool {name}: it was recreated; the old one is {former}"));
             tx.delete::<PoolNameRow>(&name);
             tx.put(&former, &PoolNameRow(id));
             row.name = former;
@@ -398,7 +398,7 @@ fn removed_pool(
         // To remove this pool would delete the data of the new copysets.
         format!(
             "pool {name}: only copysets that are newer than the copy have reported; start its \
-             other disks; if you had made the pool anew, you need a newer copy"
+             other disks; if you had recreated the pool, you need a newer copy"
         )
     } else {
         format!(
@@ -867,7 +867,8 @@ fn segments(
         if let Some(known) = layers::placement(tx, id, row, index, 1)?.remove(&index) {
             if chunks.iter().any(|(at, holders)| !holders.iter().eq(known.copysets.get(*at))) {
                 found.unknown.push(format!(
-                    "{name}: data of {index} lies in other copysets than the copy says"
+                    "{name}: data of {index} is stored in different copysets than the metadata \
+                     copy records"
                 ));
             }
             continue;
@@ -877,7 +878,7 @@ fn segments(
             none => none.insert(ChunkHomes::new(tx, row.pool, &unreported.silent)?),
         };
         if homes.pool.is_empty() {
-            found.unknown.push(format!("{name}: {index} lies in a pool without copysets"));
+            found.unknown.push(format!("{name}: {index} is in a pool without copysets"));
             continue;
         }
         let mut copysets = vec![];
