@@ -2,7 +2,8 @@
 //! hold its writes, and to switch. `docs/internals/cutover.md` has the protocol.
 //!
 //! Invariants: the switch of an attached volume is proposed only after its client has confirmed
-//! the hold. That client gets an answer only when the log has decided the switch permanently.
+//! that the hold was unbroken. That client gets an answer only once the log has either committed
+//! the switch or ruled it out permanently.
 
 use crate::access::tickets::Tickets;
 use crate::attach::Attaches;
@@ -27,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// For an event's way to the client, and the answer's way back.
+/// The time allowed for an event to reach the client and for its answer to return.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum ClientAnswer {
@@ -59,7 +60,7 @@ fn failed(why: HoldFailure) -> CallError {
     CommandRefusal::NotHeld(why).into()
 }
 
-/// Takes the clients of moving volumes to their new layers.
+/// Switches the clients of moving volumes over to their new layers.
 pub(crate) struct Holds {
     pub(crate) core: Arc<Core>,
     pub(crate) clients: Arc<ClientRegistry>,
@@ -166,7 +167,7 @@ impl Holds {
         self.attach_of(&r)?;
         let (in_doubt, proposed) = oneshot::channel();
         self.questions.answer(volume, token, ClientAnswer::Confirmed(in_doubt));
-        // The only signal is the end of the sender.
+        // No value is ever sent. The sender is dropped when the attempt to switch has ended.
         let _ = proposed.await;
         if self.core.read(|tx| holds::find(tx, volume, token))?.is_some() {
             self.core.propose(Command::EndHold { volume, token }).await?;

@@ -1,8 +1,9 @@
 //! Calls about moves between pools, from users and from workers. See
 //! [`ogee_mds_machine::pool_moves`].
 //!
-//! Invariant: a move's commands carry all their preconditions, but one: the last step begins only
-//! when a recovery of the metadata would find the new layers.
+//! Invariant: the state machine checks all preconditions of a move's commands except one, which
+//! this module enforces: the last step begins only when a metadata recovery would find the new
+//! layers.
 
 use crate::call::error::{CallError, Result};
 use crate::call::names;
@@ -34,9 +35,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a call waits for seals and fences before it says so.
+/// How long a call waits for seals and fences before it tells the worker what it is waiting for.
 const STEP_WAIT: Duration = Duration::from_secs(2);
-/// The same for a copy of the metadata, and how often it looks.
+/// How long a call waits for a chunkserver to store a copy of the metadata. It checks every
+/// `COPY_POLL`.
 const COPY_WAIT: Duration = Duration::from_secs(4);
 const COPY_POLL: Duration = Duration::from_millis(50);
 /// The longest that a move delays snapshots, clones and rollbacks of its volume at a time.
@@ -90,7 +92,8 @@ impl PoolMoves {
                 let volume = VolumeId(plan.volume);
                 let pool = plan.to_pool;
                 if pool != plan.from_pool && self.core.row::<PoolMoveRow>(&volume)?.is_none() {
-                    // A clone may have overwritten what it seems to share.
+                    // The shared bytes are only an estimate, because a clone may have overwritten
+                    // them.
                     let own_bytes = plan.copy_bytes - plan.shared_bytes;
                     self.pool_room.require(&pool, own_bytes.max(plan.shared_bytes))?;
                 }
@@ -125,7 +128,8 @@ impl PoolMoves {
         }
     }
 
-    /// Keeps a turn for the worker's next call, until its time is over.
+    /// Keeps the volume's operation lock for the worker's next call, and releases it at
+    /// `turn.until`.
     fn keep(self: &Arc<Self>, turn: MoveTurn) {
         let until = turn.until;
         self.turns.lock().insert(turn.op_guard.volume(), turn);
@@ -172,7 +176,8 @@ impl PoolMoves {
             Err(CallError::TimedOut { .. }) => read_step()?,
             step => step?,
         };
-        // Every step asks, so that the answer is mostly there for the last one.
+        // Check at every step, so that a recent copy of the metadata usually exists by the time the
+        // last step needs it.
         while !self.is_recoverable(holder)? && step.snapshot == 0 && step.waits_for.is_empty() {
             if began.elapsed() < COPY_WAIT {
                 tokio::time::sleep(COPY_POLL).await;
@@ -184,8 +189,9 @@ impl PoolMoves {
         Ok(step)
     }
 
-    /// Whether a chunkserver's copy of the metadata has the target's head. The switch deletes the
-    /// old layers, so with an older copy the loss of the MDS would cost the whole volume.
+    /// Whether a chunkserver's copy of the metadata contains the target's head layer. The switch
+    /// deletes the old layers, so if the MDS were then recovered from an older copy, the whole
+    /// volume would be lost.
     fn is_recoverable(&self, holder: ServiceTaskHolder) -> Result<bool> {
         let (head, now) = self.core.read(|tx| {
             let (_, row) = pool_moves::held(tx, holder)?;

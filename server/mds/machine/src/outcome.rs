@@ -1,5 +1,5 @@
-//! What a command answers. The answers to recent requests are stored, so these types are part of
-//! the format of the rows.
+//! The results of commands. The results of recent requests are stored for retries, so these types
+//! are part of the persistent row format.
 
 use crate::mirrors::rows::MirrorRole;
 use crate::service_tasks::rows::ServiceTaskRow;

@@ -1,8 +1,8 @@
-//! [`Resident`]: what the service reads so often that each node keeps it in memory.
+//! [`Resident`]: each node's in-memory cache of the rows that the service reads most often.
 //!
-//! A heartbeat reads about a hundred rows, and a large cluster sends thousands a second.
-//! Invariants: all of this follows from the store, and changes under the same lock. Commands never
-//! read it, so a mistake here cannot make the nodes' rows differ.
+//! Handling a heartbeat reads about a hundred rows, and a large cluster sends thousands of
+//! heartbeats a second. Invariants: the cache is derived from the store, and changes under the same
+//! lock. Commands never read it, so a bug here cannot make the nodes' rows diverge.
 
 use crate::access::rows::WithdrawalRow;
 use crate::chunkservers::rows::{ChunkserverRow, DiskRow, IdentityRow, ScrubOrderRow};

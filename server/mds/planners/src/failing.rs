@@ -1,9 +1,11 @@
 //! Decides when the MDS drains a failing or flapping disk by itself. Pure (ADR 0042).
 //!
-//! A drain adds each new replica before it removes the old one, so a wrong verdict costs only the
-//! copying. Invariants: a pool drains one such disk at a time. Most of its disks are well, because
-//! otherwise they share a cause. Every replica has a good disk to go to, which stays below nearly
-//! full.
+//! A drain adds each new replica before it removes the old one, so a wrong decision costs only the
+//! copying. Invariants:
+//! - A pool drains one such disk at a time.
+//! - Most disks of the pool must be healthy, because otherwise the errors probably have a common
+//!   cause outside the disks.
+//! - Every replica must have a healthy target disk, which does not become nearly full.
 
 use crate::rebuild::ClusterView;
 use ogee_common::id::ChunkserverId;

@@ -1,8 +1,8 @@
 //! Which gateway owns an NVMe export.
 //!
-//! Any choice is safe, because each ownership period has its own attach epoch. But each one pauses
-//! the hosts. Invariant: an owner that reports and works loses its export only to one that all its
-//! hosts reach.
+//! Any choice is safe, because each ownership period has its own attach epoch, but each change of
+//! owner pauses the hosts' IO. Invariant: an owner that reports and works loses its export only to
+//! a gateway that all the export's hosts can reach.
 
 use ogee_common::id::NvmeGatewayId;
 use std::cmp::Reverse;

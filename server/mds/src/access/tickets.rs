@@ -1,7 +1,8 @@
 //! Issues the tickets that clients show to chunkservers.
 //!
-//! Invariant: a ticket's right and its revision come from one read of the metadata. So a withdrawal
-//! either precedes the ticket and is seen, or follows it and voids it.
+//! Invariant: a ticket's right and its revision come from a single read of the metadata. A
+//! withdrawal therefore either comes first and prevents the ticket, or has a later revision and
+//! invalidates it.
 
 use super::scope::is_shared;
 use crate::call::caller::Caller;

@@ -1,10 +1,12 @@
-//! Lets calls take turns, so that overload makes the MDS slow and nothing worse.
+//! Schedules calls in turns, so that overload only slows the MDS down and does not cause elections
+//! or missed heartbeats.
 //!
-//! Calls share one event loop with Raft, and tokio runs all ready tasks in order. So a burst of
-//! calls could keep Raft from renewing its lease, and heartbeats from being heard. Invariants: the
-//! loop looks at its sockets and timers between any two turns. A heartbeat waits for at most
-//! [`ORDINARY_MAX`] ordinary turns. Clients take turns too: a flood of calls delays another
-//! caller as much as one call does (ADR 0047).
+//! Calls share one event loop with Raft, and tokio runs all ready tasks in order. A burst of calls
+//! could therefore delay Raft's lease renewal and the handling of heartbeats. Invariants:
+//! - The loop polls its sockets and timers between any two turns.
+//! - A heartbeat waits for at most [`ORDINARY_MAX`] ordinary turns.
+//! - Turns are shared fairly among callers, so a flood of calls from one delays the others no more
+//!   than a single call does (ADR 0047).
 //!
 //! A call takes a turn when it begins, and after a wait that thousands may share. It takes none
 //! after its command is applied, because the leader's memory must follow the rows at once.

@@ -1,9 +1,11 @@
 //! Limits the calls that each identity has open (ADR 0047).
 //!
-//! A call counts from its header until its reply has left. So neither half-sent requests nor unread
-//! replies pile up. Invariants: a refused call has not been read, so its client may send it again.
-//! Signs of life count apart, and so do renewals. So a busy host is not taken for dead, and loses
-//! nothing that it holds. Storage hosts have no limit.
+//! A call counts from the arrival of its header until its reply has been sent, so that neither
+//! incomplete requests nor unread replies can accumulate. Invariants:
+//! - A refused call has not been read, so its client can safely retry it.
+//! - Heartbeats and renewals each have a separate limit, so that a busy host is not considered dead
+//!   and loses nothing that it holds.
+//! - Storage hosts have no limit.
 
 use super::admission::Priority;
 use bytes::Bytes;

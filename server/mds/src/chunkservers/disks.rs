@@ -1,7 +1,8 @@
 //! Takes the reports of the chunkservers' disk monitors, and drains failing disks (ADR 0042).
 //!
-//! Invariant: a process that does not hold a disk's identity is heard only while the holder is
-//! silent. So a second start by mistake cannot make a healthy disk look failed.
+//! Invariant: reports from a process that does not hold the disk's identity count only while the
+//! holder is silent. Otherwise a second chunkserver that was started by mistake could make a
+//! healthy disk look failed.
 
 use crate::call::error::{CallError, Result};
 use crate::core::Core;

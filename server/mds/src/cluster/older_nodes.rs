@@ -1,8 +1,9 @@
 //! Detects an MDS node that was started from an older image of its disk.
 //!
-//! Such a node may have forgotten a failover, and the node beside the stale replica never heard of
-//! it. Together they are a majority. So while a pool has two replicas, the leader keeps saving each
-//! node's *high-water mark*, the number of batches in its log. A node with less is an older copy.
+//! Such a node may have forgotten a failover. Together with a node that never learned of the
+//! failover, it would form a majority that considers the stale replica current. So while any pool
+//! has two replicas, the leader regularly saves each node's *high-water mark*, the number of
+//! batches in its log. A node that reports a lower number runs from an older image.
 //!
 //! Invariant: a leader grants no failover before it has checked a majority of the nodes.
 

@@ -1,5 +1,6 @@
-//! [`Core`]: how every subject reaches the replicated metadata. It checks that this node leads,
-//! reads rows and proposes commands. All its methods are in this file, and it knows no subject.
+//! [`Core`]: the access to the replicated metadata for all parts of the service. It checks that
+//! this node leads, reads rows and proposes commands. All its methods are in this file, and it
+//! depends on no other part of the service.
 //!
 //! Invariants: every call first checks that this node leads and has applied everything acknowledged
 //! so far (a lease read), so no answer is stale. Every change goes through the log.

@@ -1,7 +1,8 @@
 //! The load of each volume, as its clients report it every second. In memory only.
 //!
-//! Invariant: a report keeps only volumes that its sender reaches, each once. So a tenant can
-//! neither forge the load of others, nor fill memory and pages with invented volumes.
+//! Invariant: only volumes that the sender may access are accepted from a report, and each only
+//! once. A tenant therefore cannot forge the load of other tenants' volumes, or fill memory and
+//! listings with invented volumes.
 
 use crate::call::caller::Caller;
 use crate::call::error::Result;

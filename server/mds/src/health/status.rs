@@ -1,5 +1,5 @@
-//! The shell around [`ogee_mds_planners::health`]: collects its facts, and serves its verdicts as
-//! status, `ok-to-stop` and events.
+//! Collects the input for [`ogee_mds_planners::health`], and serves the results as status,
+//! `ok-to-stop` and events.
 
 use crate::access::members::Members;
 use crate::call::caller::Caller;

@@ -1,8 +1,10 @@
 //! Promote, demote and the other actions of admins.
 //!
-//! Invariants: all selected groups are checked before the first is changed, and each changes in one
-//! command. A planned promotion rests on a catalog that was fetched after the admin had asked. No
-//! wish is stored, so nothing is promoted after its caller has given up.
+//! Invariants:
+//! - All selected groups are checked before the first is changed, and each changes in one command.
+//! - A planned promotion relies only on a catalog that was fetched from the peer after the admin's
+//!   request.
+//! - Requests are not stored, so nothing is promoted after the caller has given up.
 
 use super::link::{PeerFacts, PeerLink, is_downstream, is_handed_over};
 use super::secondary::Secondaries;

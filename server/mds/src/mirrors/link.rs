@@ -1,7 +1,7 @@
 //! What the leader remembers of one peer, and what follows from that for each mirror.
 //!
-//! A new leader begins with nothing, and learns it again with the next catalog. Invariant: where
-//! something is unknown, nothing is overwritten and no promotion counts as planned.
+//! A new leader starts without this state, and learns it from the peer's next catalog. Invariant:
+//! while the peer's state is unknown, nothing is overwritten and no promotion counts as planned.
 
 use super::now_ms;
 use super::untrusted::PeerCatalog;

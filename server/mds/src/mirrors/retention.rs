@@ -1,7 +1,7 @@
-//! Which syncs a secondary keeps. Pure.
+//! Decides which past syncs a secondary keeps as snapshots. This module does no IO.
 //!
-//! Invariant: only time on the secondary's clock expires a sync. However many syncs the source
-//! sends, the content from the end of each kept period stays.
+//! Invariant: a sync expires only as time passes on the secondary's clock. The source cannot push
+//! out older content by sending many syncs, because the last sync of each retained period stays.
 
 use jiff::tz::TimeZone;
 use ogee_mds_machine::mirrors::rows::{KeptSyncRow, SecondarySettingsRow};
@@ -9,13 +9,13 @@ use ogee_proto::mds::Keep;
 use ogee_proto::policy::periods;
 use std::collections::BTreeSet;
 
-/// The positions of the syncs that stay. `syncs` has the oldest first.
+/// Returns the indexes of the syncs to keep. `syncs` must be sorted with the oldest first.
 pub(super) fn kept(
     syncs: &[KeptSyncRow],
     SecondarySettingsRow { keep, time_zone, .. }: &SecondarySettingsRow,
     now_unix_ms: u64,
 ) -> BTreeSet<usize> {
-    // As for backups, nothing expires if this build does not know the zone.
+    // Keep everything if this build does not know the time zone, as backup retention does.
     let Ok(zone) = TimeZone::get(time_zone) else { return (0..syncs.len()).collect() };
     let last = keep.last.max(1);
     let mut kept: BTreeSet<usize> = (0..syncs.len()).rev().take(last as usize).collect();
@@ -29,7 +29,8 @@ pub(super) fn kept(
     for (rule, (_, count)) in keep.rules().into_iter().enumerate().skip(1) {
         let period = |at: usize| periods[at].map(|periods| periods[rule]);
         let ends = pairs().filter(|(at, _)| period(*at) != period(at + 1));
-        // A young mirror keeps its first sync in the place of the periods that it lacks.
+        // If the mirror has fewer completed periods than the rule asks for, also keep its oldest
+        // sync.
         kept.extend(ends.map(|(at, _)| at).rev().chain([0]).take(count as usize));
     }
     kept

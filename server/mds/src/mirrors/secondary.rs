@@ -1,7 +1,7 @@
 //! The secondary's side: gives each peer to one worker, plans its syncs, and keeps their history.
 //!
-//! A claim only saves work, and keeps the bandwidth limit exact. Safety rests on the holder of each
-//! sync, which is in the rows.
+//! A worker's claim on a peer only avoids duplicate work and keeps the bandwidth limit exact.
+//! Safety depends on the holder of each sync, which is recorded in the replicated metadata.
 
 use super::link::{PeerLink, check_of, is_handed_over};
 use super::untrusted::{self, PeerCatalog};

@@ -1,7 +1,8 @@
-//! The leader's job for NVMe exports: the shell around [`ogee_mds_planners::nvme`], and their
-//! problems for the status.
+//! The leader's background job for NVMe exports. It appoints the owners that
+//! [`ogee_mds_planners::nvme`] chooses, and reports the exports' problems for the status.
 //!
-//! Invariant: an appointment names the revision that it was planned on, so a late one does nothing.
+//! Invariant: an appointment carries the revision that it was planned on, so a delayed appointment
+//! has no effect.
 
 use super::reports::{ExportView, NvmeReports, NvmeView};
 use crate::call::caller::Caller;

@@ -1,7 +1,8 @@
 //! Tells chunkservers how each copyset deals with its full disks (`docs/internals/full-disks.md`).
 //!
-//! Invariant: a wrong or late order costs time or space, never data. It only makes a replica refuse
-//! a request or take it, a leader hand over, or a follower get a Raft snapshot.
+//! Invariant: a wrong or late order can cost time or space, but never data. An order only affects
+//! whether a replica accepts a request, a leader transfers its leadership, or a follower receives a
+//! Raft snapshot.
 
 use super::space::Spaces;
 use crate::memory::liveness::Liveness;

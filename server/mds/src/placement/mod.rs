@@ -1,5 +1,5 @@
-//! Where data lies: pools, segments, replica moves, and the space that they take. These modules
-//! feed [`ogee_mds_planners`] and carry out its plans.
+//! Data placement: pools, segments, replica moves and space usage. These modules collect the input
+//! for [`ogee_mds_planners`] and carry out its plans.
 
 pub(crate) mod failovers;
 pub(crate) mod full_disks;

@@ -1,6 +1,7 @@
-//! Whether a volume fits into another pool. All bytes are estimates, without replicas.
+//! Estimates whether a volume fits into another pool. Byte counts are for one replica.
 //!
-//! Invariant: a wrong estimate harms no guest. Disks refuse a move's writes before they are full.
+//! Invariant: a wrong estimate cannot harm guests, because chunkservers refuse a pool move's writes
+//! before their disks are full.
 
 use super::segments::Segments;
 use super::space::Spaces;

@@ -1,6 +1,7 @@
 //! Calls that create, change, list and remove pools.
 //!
-//! Invariant: the MDS refuses a pool that its disks cannot hold, but never a step down.
+//! Invariant: the MDS refuses to create or enlarge a pool beyond what its disks can hold, but does
+//! not apply that check when the number of replicas is lowered.
 
 use super::view::Views;
 use crate::call::convert::count_of;
@@ -157,7 +158,8 @@ impl Pools {
             .map_err(CallError::Placement)
     }
 
-    /// Refuses replicas that would fill the pool's disks, and so stop its guests.
+    /// Refuses a number of replicas that would fill the pool's disks, because that would stop the
+    /// guests' writes.
     fn check_room_for_replicas(&self, pool: PoolId, replicas: u32) -> Result<()> {
         match self.views.view()?.room_for_replicas(pool, replicas as usize) {
             RoomForReplicas::Enough => Ok(()),

@@ -1,4 +1,4 @@
-//! Calls about a layer's segments: where they lie, and placing a new one.
+//! Calls that look up the placement of a layer's segments, and that allocate new segments.
 
 use super::view::Views;
 use crate::call::error::{CallError, Result};

@@ -1,7 +1,8 @@
 //! How well each volume is protected: listings, and the inventory that status and metrics show.
 //!
-//! Invariants: a volume is OK only if it has a good backup, and a policy that will make the next.
-//! Status reads no volume. A leader job takes the inventory, in a small share of the time.
+//! Invariants: a volume is OK only if it has a good backup and a policy that will make the next
+//! one. A status call reads no volume rows. It uses an inventory that a background job builds in a
+//! small share of the leader's time.
 
 use super::calls::LoadedPolicy;
 use super::selection::{Candidate, Coverage, Selectors};

@@ -1,5 +1,5 @@
-//! The ways back after a loss that replication does not cover. [`ogee_mds_planners::recovery`]
-//! makes the plans.
+//! Recovery from losses that replication does not cover. [`ogee_mds_planners::recovery`] makes the
+//! plans.
 //!
 //! - [`copies`]: chunkservers and operators keep copies of the metadata.
 //! - [`metadata`]: such a copy replaces metadata that is lost or outdated.

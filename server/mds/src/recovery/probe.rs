@@ -1,9 +1,10 @@
-//! Checks that daemons which an operator calls lost do not run.
+//! Checks that the daemons which an operator declares lost are really not running.
 //!
-//! Silence proves nothing: a daemon may report to another MDS, or refuse our certificate. So the
-//! probe uses neither TLS nor any protocol. It connects and ends its half of the connection. Every
-//! daemon that serves then closes the other half. A hung one does not, and neither does a new
-//! chunkserver that waits for the MDS at the address of a lost one.
+//! Missing heartbeats prove nothing, because a daemon may report to another MDS or reject our
+//! certificate. The probe therefore uses neither TLS nor any protocol: it connects and shuts down
+//! its side of the connection. A daemon that is serving then closes the other side. A hung daemon
+//! does not, and neither does a new chunkserver that waits for the MDS at the address of a lost
+//! one.
 
 use futures_util::future::join_all;
 use ogee_network::net::{Network, Plane};

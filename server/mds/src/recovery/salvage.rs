@@ -1,6 +1,7 @@
 //! `ogee admin declare-lost`, and the MDS's side of a salvage (`docs/internals/salvage.md`).
 //!
-//! Invariant: survivors are chosen only from heartbeats that arrived after the call began.
+//! Invariant: survivors are chosen only from heartbeats that arrived after the call began, because
+//! an older report may not show a replica's latest log entries.
 
 use super::probe;
 use crate::call::error::{CallError, Result};
@@ -81,8 +82,9 @@ impl Salvages {
         Ok(mds::DeclareLostReply { remains_on: remains_on.into_iter().collect(), ..reply })
     }
 
-    /// Refuses chunkservers that run without reporting here. Their successors may have their
-    /// addresses.
+    /// Fails if a chunkserver in `named` answers a probe although it sends no heartbeats to this
+    /// MDS. Addresses of running chunkservers are not probed, because a replacement may have taken
+    /// over the address of a lost one.
     async fn refuse_alive(
         &self,
         named: &BTreeSet<ChunkserverId>,
@@ -96,7 +98,8 @@ impl Salvages {
         probe::first_alive(silent).await.map_or(Ok(()), |addr| Err(CallError::StillRuns(addr)))
     }
 
-    /// Waits until each chunkserver has either sent a new heartbeat or counts as down.
+    /// Waits until each chunkserver has either sent a new heartbeat or counts as down, and returns
+    /// those that sent one.
     async fn running_chunkservers(&self) -> Result<BTreeSet<ChunkserverId>> {
         let began = clock::now();
         let mut running = BTreeSet::new();
@@ -109,13 +112,14 @@ impl Salvages {
                 tokio::time::sleep(HEARTBEAT_INTERVAL / 10).await;
             }
         }
-        // A deposed leader hears nobody.
+        // Check the leadership again. A deposed leader receives no heartbeats, and would consider
+        // every chunkserver down.
         self.core.lead().await?;
         Ok(running)
     }
 
-    /// Proposes a command that ends attaches, and tells their clients. A client that misses this
-    /// learns it from the fence.
+    /// Proposes a salvage command, and notifies the clients whose attaches it has ended. A client
+    /// that misses the notification finds out when the copysets' fence rejects its IO.
     pub(crate) async fn go_back(&self, command: SalvageCommand) -> Result<()> {
         let before = self.core.rows::<VolumeRow>()?;
         self.core.propose(Command::Salvage(command)).await?;
@@ -129,8 +133,9 @@ impl Salvages {
         Ok(())
     }
 
-    /// Takes the logs and finished salvages from a heartbeat. Removes former replicas and
-    /// fallbacks from it: they get no orders, and are no orphans.
+    /// Processes the log reports and the finished salvages in a heartbeat. Then removes the former
+    /// replicas of salvaged copysets and the fallbacks from the heartbeat, so that they receive no
+    /// orders and are not treated as orphans.
     pub(crate) async fn take_salvage_reports(&self, r: &mut mds::HeartbeatRequest) -> Result<()> {
         self.logs.note(ChunkserverId(r.chunkserver), std::mem::take(&mut r.logs));
         let fallbacks = self.core.rows::<FallbackRow>()?;

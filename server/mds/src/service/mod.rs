@@ -1,5 +1,5 @@
-//! Puts the subjects together ([`subjects`]) and drives them: by calls ([`rpc`]) and by the clock
-//! ([`leader_tasks`]).
+//! Assembles the parts of the service ([`subjects`]), and drives them from gRPC calls ([`rpc`]) and
+//! from periodic background jobs ([`leader_tasks`]).
 //!
 //! Invariants: a handler validates names before the state machine sees them. A call may be
 //! cancelled at any point, so work that must finish (quiesces, clones of live volumes) runs in its

@@ -35,7 +35,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum snapshots settled per round.
+/// The most unfinished snapshots that one call of `settle_snapshots` handles.
 const UNSETTLED_MAX: usize = 64;
 /// How long to wait for a snapshot's seal: ten heartbeats.
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,7 +50,8 @@ pub(crate) async fn detached<T: Send + 'static>(
     result.unwrap_or(Err(CallError::Ending))
 }
 
-/// Refuses a request that names a volume twice, by path or by id: it would wait for its own lock.
+/// Refuses a request that names a volume twice, by path or by id, because the call would deadlock
+/// on that volume's operation lock.
 pub(crate) fn refuse_twice<'a>(
     mut volumes: impl Iterator<Item = (VolumeId, &'a String)>,
 ) -> Result<()> {
@@ -59,7 +60,7 @@ pub(crate) fn refuse_twice<'a>(
     twice.map_or(Ok(()), |(_, path)| Err(CallError::Twice { path: path.clone() }))
 }
 
-/// Those of the caller's own volumes, and shared ones.
+/// Returns the snapshots that the caller may see: those of its own volumes, and shared ones.
 fn for_caller(tx: &Tx<'_>, all: Vec<SnapshotInfo>) -> Step<Vec<mds::Snapshot>> {
     let caller = Caller::current();
     let mut shown = vec![];
@@ -258,14 +259,16 @@ impl Snapshots {
         self.volumes.described(info.await?)
     }
 
-    /// The snapshot for the wanted base, or for the next lower one that is fit.
+    /// Chooses the snapshot that restored content is written on top of. If the requested base is
+    /// unsuitable, falls back from the head to the volume's clone parent, and then to no base.
     async fn base_for(
         &self,
         op_guard: &VolumeOpGuard,
         row: &VolumeRow,
         r: &mds::StageContentRequest,
     ) -> Result<Option<VolumeSnapshotId>> {
-        // A lazy restore writes nothing, so it cannot zero what lies behind its backup.
+        // A lazy restore writes nothing, so it cannot zero the part of a base beyond the backup's
+        // end. Its base must therefore be no larger than the backup.
         let bytes_max = if r.backup.is_some() { r.size_bytes } else { u64::MAX };
         if r.base() == mds::ContentBase::Head
             && row.size_bytes <= bytes_max
@@ -365,22 +368,22 @@ impl Snapshots {
         })
     }
 
-    /// Waits until no client that was detached, now or earlier, can write. Nobody can attach the
-    /// volume before that.
+    /// Waits until the copysets reject the writes of every client that was detached, by this call
+    /// or earlier. The volume cannot be attached until then.
     async fn wait_fenced(&self, info: &VolumeInfo) -> Result<()> {
         let fenced = |tx: &Tx<'_>| Ok(layers::is_fenced(tx, info.id)?.then_some(()));
         let what = "fencing the detached client (the rollback is done)";
         self.core.wait_for_tasks(what, READY_TIMEOUT, fenced).await
     }
 
-    /// Settles snapshots that a previous leader or a failed operation left unfinished. After an
-    /// error, the next round retries.
+    /// Drops, removes or seals the snapshots that a previous leader or a failed operation left
+    /// unfinished. After an error, the next run retries.
     pub(crate) async fn settle_snapshots(&self) -> Result<()> {
         let unsettled =
             self.core.read(|tx| Ok(tx.scan::<UnsettledRow>(&(), None, UNSETTLED_MAX)?))?;
         let mut result = Ok(());
         for (id, UnsettledRow) in unsettled {
-            // One that fails does not hold up the others.
+            // Continue after a failure, so that one snapshot does not block the others.
             result = result.and(self.settle_snapshot(id).await);
         }
         result

@@ -1,8 +1,9 @@
-//! What backups need of snapshots: temporary ones that end by themselves, and the parents of
-//! clones.
+//! Snapshot services for backups: expires their temporary snapshots, and lists and arbitrates the
+//! parents of clones.
 //!
-//! Renewals and claims are only in the leader's memory, and no data depends on them. A backup whose
-//! snapshot has expired fails. Two backups that both hold a claim copy the parent twice.
+//! Renewals and claims are kept only in the leader's memory, because losing them cannot damage
+//! data. At worst, a backup fails because its snapshot has expired, or two backups both hold a
+//! claim and copy the same parent twice.
 
 use crate::call::caller::Caller;
 use crate::call::error::Result;
@@ -24,8 +25,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Rounds of the leader's job, a second apart, that a temporary snapshot lasts without a renewal.
-/// Time without a leader does not count, because nobody can renew then.
+/// How many runs of the leader's expiry job, one second apart, a temporary snapshot survives
+/// without a renewal. Counting runs excludes the time without a leader, when nobody can renew.
 const SILENT_ROUNDS_MAX: u32 = 60;
 /// How long a claim lasts without a renewal.
 const CLAIM_LASTS: Duration = Duration::from_secs(15);
@@ -41,7 +42,7 @@ struct ParentClaim {
     renewed: Instant,
 }
 
-/// Expires temporary snapshots, and tells backups of parents.
+/// Expires temporary snapshots, and serves the calls about the parents of clones.
 pub(crate) struct BackupSnapshots {
     pub(crate) core: Arc<Core>,
     pub(crate) ops: Arc<VolumeOps>,
@@ -102,7 +103,8 @@ impl BackupSnapshots {
         Ok(mds::Empty {})
     }
 
-    /// Deletes the temporary snapshots whose task has ended, or whose command is silent.
+    /// Deletes the temporary snapshots whose task has ended. Those without a task are deleted when
+    /// the backup command has stopped renewing them.
     pub(crate) async fn expire_snapshots(&self) -> Result<()> {
         let all = BTreeMap::from_iter(self.core.rows::<TemporaryRow>()?);
         self.memory.lock().silent_rounds.retain(|id, _| all.contains_key(id));
@@ -115,7 +117,7 @@ impl BackupSnapshots {
                 None => self.count_round(id) <= SILENT_ROUNDS_MAX,
             };
             if !is_needed {
-                // One that fails does not hold up the others.
+                // Continue after a failure, so that one snapshot does not block the others.
                 result = result.and(self.delete(id).await);
             }
         }
@@ -136,7 +138,8 @@ impl BackupSnapshots {
         }
         let Some(_op_guard) = self.ops.try_now(row.volume) else { return Ok(()) };
         tracing::info!(target: "controlpath", volume = row.volume.0, snapshot = row.name, "deleting the snapshot of a backup that has ended");
-        // By name, because somebody may have kept it under another one since.
+        // Delete by name instead of by id, so that the snapshot survives if a user has just renamed
+        // it in order to keep it.
         let command = Command::DeleteSnapshot { path: id_text(row.volume.0), name: row.name };
         self.core.propose(command).await.map(drop)
     }

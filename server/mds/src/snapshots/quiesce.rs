@@ -109,8 +109,8 @@ impl Quiescer {
             (Some(_), None) => Consistency::Bypassed,
         };
         let name = name.map(str::to_owned);
-        // Asked during the quiesce: if an earlier attempt commits after this, the quiesce covers
-        // it.
+        // Check for an earlier attempt of this request only now, while the client is quiesced. If
+        // such an attempt commits after the check, this quiesce covers its snapshot too.
         let earlier = self.core.answered(id);
         let command = Command::CreateSnapshot { volume, name, expected, consistency };
         let committed = self.core.propose_once(id, command).await;
@@ -158,7 +158,8 @@ impl Quiescer {
         }
     }
 
-    /// Drops unfinished groups of the locked volumes. No such group can still be in progress.
+    /// Drops the unconfirmed snapshot groups of the locked volumes. These groups are abandoned,
+    /// because an operation that was still working on one would hold the locks.
     pub(crate) async fn drop_leftovers(&self, turns: &[VolumeOpGuard]) -> Result<()> {
         let volumes: Vec<VolumeId> = turns.iter().map(VolumeOpGuard::volume).collect();
         let left = self.core.read(|tx| {

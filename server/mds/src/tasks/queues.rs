@@ -1,9 +1,10 @@
 //! Which task a worker gets next. Lanes and repositories share the workers evenly, and so do the
 //! tenants within each. See ADR 0039.
 //!
-//! The leader sorts the stored queues into [`Class`]es in memory, so that no call reads through one
-//! tenant's tasks to find another's. Invariants: task ids only rise, so each task is found once. It
-//! is forgotten only when it has ended. Its row alone says whether it is free.
+//! The leader sorts the stored queues into [`Class`]es in memory, so that no call has to scan one
+//! tenant's tasks to find another's. Invariants: task ids only increase, so each task is loaded
+//! once. A task is dropped from memory only when it has ended. Only the task's row decides whether
+//! a worker may take it.
 
 use crate::memory::leases::Leases;
 use ogee_common::clock::{self, Instant};

@@ -1,8 +1,9 @@
 //! The automatic restart of VMs: gives running guests their leases, and tells a host to start a VM
 //! whose host is gone. [`ogee_mds_planners::restarts`] makes the choices.
 //!
-//! Invariant: a lease ends before the takeover time of the guest's disks does. So no lease needs to
-//! be remembered: a host that has opened the disks knows that all leases on them have ended.
+//! Invariant: a guest's lease expires before the takeover time of its disks has passed. The MDS
+//! therefore need not remember leases, because a host that has opened the disks knows that all
+//! earlier leases on them have expired.
 
 use super::freezes::Freezes;
 use super::monitors::{Monitors, REPORT_LIFE};

@@ -1,8 +1,9 @@
-//! Clients that are in a command's way: whether they are gone, and taking their volume.
+//! Handles attached clients that block a command: determines whether they are gone, and takes the
+//! volume from them.
 //!
-//! A client is *gone* when neither the leader nor a chunkserver has heard it for the takeover time
-//! (`docs/internals/ownership.md`). It may only be cut off, and still have a guest. So no command
-//! destroys the volume of a gone client unless the operator says so.
+//! A client is *gone* when neither the leader nor a chunkserver has heard from it for the takeover
+//! time (`docs/internals/ownership.md`). Such a client may only be cut off and still run a guest,
+//! so no command destroys its volume unless the operator explicitly asks for that.
 
 use crate::call::error::{CallError, Result};
 use crate::call::{convert, names};

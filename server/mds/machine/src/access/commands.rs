@@ -1,4 +1,4 @@
-//! The commands that change who may reach what. [`super`] states their invariants.
+//! The commands that change access rights. [`super`] states their invariants.
 
 use crate::access::invitations::ShownInvitation;
 use crate::access::rows::{InvitationRow, MemberRow, SharedRow, TrashUsage, VolumeAccessRow};

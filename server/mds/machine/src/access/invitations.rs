@@ -1,8 +1,8 @@
-//! Invitations, and who has let whom in.
+//! Invitations to join the cluster, and the record of who invited each member.
 //!
-//! Invariants: an invitation yields one key's certificate. It works only while it has a row here,
-//! so lost metadata voids it. Only the tokens of `ogee setup` have none. The command that revokes a
-//! name also cancels its invitations.
+//! Invariants: an invitation yields a certificate for only one key. It is valid only while it has a
+//! row here, so a loss of the metadata invalidates it; only the tokens of `ogee setup` need no row.
+//! The command that revokes a name also cancels its invitations.
 
 use crate::access::rows::{InvitationRow, InvitersRow, LIFE_MS, MemberRow, UsedInvitationRow};
 use crate::access::{host_groups, membership, rows};

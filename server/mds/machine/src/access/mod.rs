@@ -1,4 +1,4 @@
-//! Who has joined, which volumes a principal reaches, and which rights were withdrawn.
+//! Access control: the cluster's members, the volumes that each may access, and withdrawn rights.
 //!
 //! Invariants: a revoked name stays revoked. The command that takes a volume from a host also
 //! withdraws that host's tickets, but none for another tenant's volumes if this one has a tenant.

@@ -1,8 +1,11 @@
 //! Other clusters that this one is paired with (ADR 0049).
 //!
-//! Invariants: a peer stays the same cluster for its whole life, and no cluster is two peers. A
-//! token lets one key in. The old keys work until the new ones do. The keys have a row of their
-//! own, which no metadata copy holds, so a recovery never undoes a revocation.
+//! Invariants:
+//! - A peer always refers to the same cluster, and no cluster is registered as two peers.
+//! - A pairing token admits only one key.
+//! - When keys are changed, the old ones stay valid until the new ones work.
+//! - The keys are in a separate row that metadata copies omit, so that a recovery never undoes a
+//!   revocation.
 
 use crate::access::refusal::PeerRefusal;
 use crate::access::rows::{PeerKeysRow, PeerRow};

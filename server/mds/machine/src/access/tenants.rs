@@ -1,12 +1,13 @@
 //! Tenants and their quotas. A tenant is a top folder that has a row here.
 //!
-//! No command knows of quotas: [`crate::access::accounting::account`] compares the volumes before
-//! and after each one. Invariants: a row's usage is the sum over its volumes and folders. Only
-//! growth is refused, never a deletion. **A volume never leaves its tenant**, so a right that was
-//! checked before a command still holds when it is applied.
+//! Individual commands do not check quotas. Instead, [`crate::access::accounting::account`]
+//! compares the volumes before and after each command. Invariants: a tenant's usage is the sum over
+//! its volumes and folders. Only growth is refused, never a deletion. **A volume never leaves its
+//! tenant**, so a right that was checked before a command still holds when the command is applied.
 //!
-//! The trash has an allowance of its own. Above it, the tenant cannot grow. Nothing is purged for
-//! that, or an intruder could push a deleted volume out of the trash. See ADR 0045.
+//! The trash has a separate allowance, and a tenant that exceeds it cannot grow. Exceeding it
+//! purges nothing, because otherwise an attacker could push a deleted volume out of the trash. See
+//! ADR 0045.
 
 use crate::access::rows::{FormerTenantRow, SharedRow, TenantRow, TenantUsage};
 use crate::limits::FLATTENS_MAX;

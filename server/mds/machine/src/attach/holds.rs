@@ -1,8 +1,9 @@
 //! A *write hold* pauses a volume while a move to another pool copies the last changes. The
 //! *switch* then gives the volume its new head. `docs/internals/cutover.md` has the protocol.
 //!
-//! Invariant: a switch needs the head's [`Hold`], and a hold that has ended never returns. So a
-//! client that has ended its hold may write the old head, whatever is still on its way to the log.
+//! Invariant: a switch requires the head's [`Hold`], and a hold that has ended never becomes valid
+//! again. A client that has ended its hold can therefore write to the old head safely, even if a
+//! switch command is still on its way to the log.
 
 use crate::Step;
 use crate::attach::taking;
@@ -50,9 +51,10 @@ pub(crate) fn end(tx: &mut Tx<'_>, id: VolumeId, token: u64) -> Step {
     Ok(CommandOutcome::Done)
 }
 
-/// Makes `new_head` the volume's head, for the same guest. Fences `worker_epoch`, the last one that
-/// has written that layer. Returns the old head, which the caller retires. The caller also stores
-/// `volume`. Fails with `InUse` unless the hold `token` still stands.
+/// Makes `new_head` the volume's head without ending the guest's attach. Fences all epochs up to
+/// `worker_epoch`, which is at least the last epoch that wrote to that layer. Returns the old head.
+/// The caller must retire the old head and store `volume`. Fails with `InUse` unless the hold
+/// `token` is still valid.
 pub fn switch(
     tx: &mut Tx<'_>,
     volume: &mut VolumeRow,

@@ -1,5 +1,5 @@
-//! Taking a volume from its client. That client may be cut off from the MDS and continue writing,
-//! so a layer task raises the fence in every copyset that it can know.
+//! Takes a volume away from its client. The client may be cut off from the MDS and continue
+//! writing, so a layer task raises the fence in every copyset that the client may know of.
 //!
 //! Invariant: **a refused command detaches no client.** The command that ends the attach also makes
 //! every check. If a separate, later command failed, the guest would have lost its disk for
@@ -15,7 +15,7 @@ use crate::volumes::rows::VolumeRow;
 use crate::{Step, layers};
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
 
-/// Has every copyset refuse clients below the volume's last attach epoch.
+/// Orders every copyset of the head to reject attach epochs below the volume's latest one.
 pub(crate) fn fence_older(tx: &mut Tx<'_>, row: &VolumeRow) -> Step<()> {
     gc::order(tx, row.layer, TaskKind::Fence(row.epoch), TaskEffect::None)
 }
@@ -25,8 +25,8 @@ pub fn is_unfenced(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
     layers::has_task(tx, volume, |task| matches!(task.kind, TaskKind::Fence(_)))
 }
 
-/// Ends the attach, if there is one, and fences its client with an epoch that nobody gets. The
-/// caller must store `row`.
+/// Ends the attach, if there is one, and fences its client by raising the epoch to a value that no
+/// client is given. The caller must store `row`.
 pub(crate) fn end_attach(tx: &mut Tx<'_>, row: &mut VolumeRow) -> Step<()> {
     if row.attached.take().is_none() {
         return Ok(());

@@ -1,5 +1,6 @@
-//! Hosts in maintenance: the operator may stop them at any moment. A host has no id, so the rows
-//! go by its name. A disk that moves to another host thereby leaves the maintenance.
+//! Tracks the hosts in maintenance, which the operator may stop at any moment. Hosts have no ids,
+//! so the rows are keyed by host name. A disk that moves to another host is therefore no longer in
+//! maintenance.
 //!
 //! Invariant: a maintenance does not begin if another one has begun since the leader checked it.
 

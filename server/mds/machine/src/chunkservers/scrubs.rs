@@ -1,5 +1,5 @@
-//! The last order to scrub that each chunkserver was given. It outlasts a change of the MDS leader,
-//! and waits for a chunkserver that is down.
+//! Stores each chunkserver's latest scrub order, so that the order survives a change of the MDS
+//! leader and reaches a chunkserver that is currently down.
 
 use crate::Step;
 use crate::chunkservers::rows::{ChunkserverRow, ScrubOrderRow};

@@ -1,7 +1,8 @@
-//! What a salvage and a recovery of the metadata do to mirrors.
+//! Adjusts mirrors after a salvage or a metadata recovery.
 //!
-//! Invariants: no sync is written on top of data that may have changed, because later syncs
-//! would never repair it. A head that guests may have written never passes for scratch.
+//! Invariants: no sync is written on top of data that may have changed, because later syncs send
+//! only differences and would never repair it. A head that guests may have written is never treated
+//! as a secondary's disposable head.
 
 use crate::layers::gc;
 use crate::mirrors::roles::WRITABLE_EPOCH_JUMP;
@@ -17,7 +18,9 @@ use crate::{Step, layers, unless_refused};
 use ogee_common::id::{AttachEpoch, CopysetId, LayerId, VolumeId, VolumeSnapshotId};
 use std::collections::BTreeSet;
 
-/// Marks what lies in these copysets, which may have lost writes, or in lost ones.
+/// Invalidates the mirror state that has data in `copysets`, which may have lost writes, or in lost
+/// copysets. Points become damaged, the heads of secondaries become dirty, and templates are
+/// released.
 pub(crate) fn after_salvage(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
     let is_hit = |tx: &Tx<'_>, id: LayerId| -> Step<bool> {
         let layer = tx.expect(&id)?;
@@ -79,13 +82,15 @@ pub fn after_recovery(
             && fence_of(volume.layer).0 >= volume.epoch.0 + WRITABLE_EPOCH_JUMP
         {
             tx.put(&id, &VolumeRow { attached: None, ..volume });
-            // With the time 0, the epoch stays below that of the guest, which keeps its attach.
+            // Passing the time 0 keeps the volume's epoch below the guest's, so that the guest
+            // keeps its attach.
             unless_refused(roles::adopt(tx, id, row.disk, 0))?;
             roles::assign(tx, id, &row)?;
             row = roles::promoted(row);
             promoted.push(id);
         } else if row.role != MirrorRole::Primary && row.current() != newest {
-            // Later syncs have replaced it. An older one need not fit the rest of its group.
+            // Later syncs have deleted the snapshot of the current point. An older point may be
+            // inconsistent with the rest of its group, so it counts as damaged.
             row.role = MirrorRole::Secondary;
             row.points.clear();
             for ((_, snapshot), kept) in tx.under::<KeptSyncRow>(&id)? {
@@ -101,7 +106,8 @@ pub fn after_recovery(
         if row.is_secondary() {
             row.head = SecondaryHead::Dirty;
         }
-        // Not by `put`, because a recovery itself deletes nothing.
+        // Bypass `store::put`, which could remove snapshots, because a recovery must not delete
+        // anything.
         tx.put(&id, &row);
         for point in before {
             if let Some(snapshot) = tx.get(&point.snapshot)? {

@@ -25,7 +25,7 @@ pub(crate) fn end(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     row.points.iter().try_for_each(|point| snapshots::commands::reap(tx, point.snapshot).map(drop))
 }
 
-/// Ends the mirror of a volume that is deleted permanently. The snapshots of its syncs go with it.
+/// Ends the mirror of a volume that is being purged, and expires the snapshots of its syncs.
 pub(crate) fn before_purge(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     end(tx, id)?;
     for ((_, snapshot), _) in tx.under::<KeptSyncRow>(&id)? {

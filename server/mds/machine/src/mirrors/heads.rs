@@ -16,8 +16,8 @@ pub(crate) fn take_head(tx: &mut Tx<'_>, id: VolumeId, size_bytes: u64) -> Step<
     Ok(())
 }
 
-/// Gives a secondary a new head that holds `base`, or else zeros. Nothing waits for a former worker
-/// to be fenced, because nobody will read what it writes.
+/// Discards a secondary's head, and replaces it with one that has the content of `base`, or zeros.
+/// There is no need to wait until a former worker is fenced, because nobody will read the old head.
 pub(super) fn reset_head(
     tx: &mut Tx<'_>,
     id: VolumeId,

@@ -10,9 +10,10 @@
 //! ```
 //!
 //! Invariants:
-//! - Only a primary has guests. Only the holder of its open sync writes a secondary.
-//! - A secondary's head is scratch. Everybody else sees [`last_sync`].
-//! - A point's snapshot exists as long as the point. Deleting it only hides it.
+//! - Only a primary has guests. Only the holder of its open sync writes to a secondary.
+//! - A secondary's head is a scratch area for the sync in progress. All other readers see
+//!   [`last_sync`].
+//! - A point's snapshot exists as long as the point. Deleting the snapshot only hides it.
 //! - Nothing from a peer changes a primary, or a volume that is not mirrored with that peer.
 
 pub mod clock;

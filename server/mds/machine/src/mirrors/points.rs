@@ -1,7 +1,9 @@
-//! The snapshots behind points: taking, releasing, and showing them to users.
+//! Manages the snapshots that hold a mirror's points: takes them, releases them, and makes them
+//! visible to users.
 //!
-//! Invariant: a source releases the last point that the peer has acknowledged only for a later
-//! acknowledged one. So the sites keep a common point through a forced promotion.
+//! Invariant: a source releases the last point that the peer has acknowledged only when the peer
+//! acknowledges a later one. The two sites therefore still have a common point after a forced
+//! promotion.
 
 use crate::access::rows::SharedRow;
 use crate::attach::ExpectedHead;
@@ -19,9 +21,10 @@ use crate::volumes::rows::{DeletedSnapshotRow, VolumeRow};
 use crate::{Step, mirrors, snapshots, volumes};
 use ogee_common::id::{SnapshotGroupId, VolumeId, VolumeSnapshotId};
 
-/// The acknowledged point, and the latest ones that the peer may have.
+/// The most points that a source keeps for a volume: the acknowledged one, and the latest ones that
+/// the peer may have received.
 pub const POINTS_MAX: usize = 4;
-/// Begins the name of a sync's snapshot at the secondary.
+/// The name prefix of a sync's snapshot at the secondary.
 pub const SYNC_PREFIX: &str = "mirror-";
 
 /// Takes a hidden snapshot of a detached volume's real head.
@@ -63,7 +66,8 @@ pub(super) fn acknowledge(tx: &mut Tx<'_>, volume: VolumeId, point: u64) -> Step
     store::put(tx, volume, &row)
 }
 
-/// Whether a sync may be written on top of a point.
+/// Whether a sync may use a point as its base. The point must be in good health, and must not
+/// depend on a backing backup.
 pub fn is_fit_base(tx: &Tx<'_>, point: &MirrorPoint) -> Step<bool> {
     let layer = tx.expect::<SnapshotRow>(&point.snapshot)?.layer;
     Ok(point.health == PointHealth::Good && volumes::backup_below(tx, layer)?.is_none())
@@ -78,7 +82,8 @@ pub(super) fn tie(tx: &mut Tx<'_>, members: &[VolumeSnapshotId]) -> Step<()> {
     Ok(())
 }
 
-/// Gives a hidden snapshot a name. If that is taken, its id is added.
+/// Makes a hidden snapshot visible as `name`, and takes it out of the trash. If the name is taken,
+/// a number is appended, starting with the snapshot's id.
 pub(super) fn show(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<()> {
     let mut row: SnapshotRow = tx.expect(&id)?;
     if !row.hidden {
@@ -101,7 +106,9 @@ pub(super) fn show(tx: &mut Tx<'_>, id: VolumeSnapshotId, name: &str) -> Step<()
     gc::put_snapshot(tx, id, &row)
 }
 
-/// A snapshot stays if somebody has shared or exported it, or has recovered it under another name.
+/// Deletes the snapshot of an expired sync, unless a user has shared or exported it, or has
+/// recovered it under another name. With `is_held`, the sync's record is kept and marked as held
+/// instead of being deleted.
 pub(super) fn expire(tx: &mut Tx<'_>, id: VolumeSnapshotId, is_held: bool) -> Step<()> {
     let Some(row) = tx.get::<SnapshotRow>(&id)? else { return Ok(()) };
     let key = (row.volume, id);

@@ -1,7 +1,8 @@
-//! What admins do to mirrors: promote, demote, resync, rehearse, stop and verify.
+//! The operations of admins on mirrors: promote, demote, resync, rehearse, stop and verify.
 //!
-//! The leader has checked what depends on the peer. Invariants: a volume that becomes writable
-//! holds exactly its newest point. No guest from before, on either site, resumes on it.
+//! The leader has already checked the conditions that depend on the peer. Invariants: a volume that
+//! becomes writable has exactly the content of its newest point. No guest that ran earlier, at
+//! either site, can resume on it.
 
 use crate::access::tenants;
 use crate::attach::taking;
@@ -27,8 +28,8 @@ use ogee_common::sim;
 use ogee_common::sim::InjectedBug;
 use serde::{Deserialize, Serialize};
 
-/// A volume's epochs jump by this much when it becomes writable. The copysets' fences then tell a
-/// recovery of the metadata that its head is no longer scratch.
+/// The attach epoch jumps by this much when a volume becomes writable. A metadata recovery can then
+/// tell from the copysets' fences that the head may contain guest writes and must not be discarded.
 pub const WRITABLE_EPOCH_JUMP: u64 = 1 << 34;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,7 +37,7 @@ pub enum RoleChange {
     Promote {
         accept_damage: bool,
     },
-    /// With `takes`, also from a client.
+    /// With `takes`, ends a client's attach or a live migration instead of failing.
     Demote {
         takes: bool,
     },
@@ -59,7 +60,7 @@ pub enum RoleChange {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangedGroup {
-    /// Random; a demotion gives it to the volumes' content.
+    /// A random id, which a demotion uses for the point of the volumes' final content.
     pub point: u64,
     pub members: Vec<ChangedMirror>,
 }
@@ -69,7 +70,7 @@ pub struct ChangedGroup {
 pub struct ChangedMirror {
     pub volume: VolumeId,
     pub role: MirrorRole,
-    /// Its newest point, where the leader relies on that.
+    /// The volume's newest point, if the leader's decision depends on it.
     pub point: Option<u64>,
 }
 
@@ -157,12 +158,14 @@ pub(super) fn promoted(row: MirrorRow) -> MirrorRow {
         role: MirrorRole::Primary,
         generation: row.generation.saturating_add(1),
         head: SecondaryHead::Clean,
-        // The policies are asked again. Only an undone demotion still depends on them.
+        // The policies must select a promoted secondary anew. Only a demoted volume that is
+        // promoted again keeps its selection.
         is_selected: row.is_selected && !row.is_secondary(),
         may_be_replaced: false,
         needs_full_copy: false,
         has_ended: false,
-        // If it gives way later, it takes the peer's wrapping, whatever it has by then.
+        // If this volume becomes a secondary again, it must adopt the peer's wrapped key, even if
+        // it has received that key before.
         received: Received { key: None, ..row.received },
         ..row
     }
@@ -186,7 +189,8 @@ fn make_writable(tx: &mut Tx<'_>, id: VolumeId, accept_damage: bool, now_ms: u64
     if row.head != SecondaryHead::Clean && !sim::injected(InjectedBug::PromoteHalfSync) {
         heads::reset_head(tx, id, row.points.last().map(|last| last.snapshot))?;
     }
-    // Only a later sync would release these.
+    // Release the expired syncs that were held for readers. Normally the next sync does that, but
+    // none will follow.
     for ((_, snapshot), kept) in tx.under::<KeptSyncRow>(&id)? {
         if kept.is_held {
             points::expire(tx, snapshot, false)?;
@@ -194,7 +198,7 @@ fn make_writable(tx: &mut Tx<'_>, id: VolumeId, accept_damage: bool, now_ms: u64
     }
     let mut volume: VolumeRow = tx.expect(&id)?;
     taking::end_attach(tx, &mut volume)?;
-    // The time keeps the boot epochs of the two sites apart.
+    // Including the time keeps the two sites from using the same boot epoch.
     volume.epoch = AttachEpoch(volume.epoch.0.max(now_ms) + WRITABLE_EPOCH_JUMP);
     volume.outdate_guests();
     tx.put(&id, &volume);
@@ -210,7 +214,8 @@ pub(super) fn adopt(tx: &mut Tx<'_>, id: VolumeId, disk: DiskId, now_unix_ms: u6
     Ok(())
 }
 
-/// Gives a volume without hosts those that it had at the source. A claim gets its host from CSI.
+/// Assigns a promoted secondary without hosts to the hosts that it had at the source. A Kubernetes
+/// claim is skipped, because CSI assigns its host.
 pub(super) fn assign(tx: &mut Tx<'_>, id: VolumeId, row: &MirrorRow) -> Step<()> {
     let mut own = access::of(tx, id)?;
     let is_claim = tx.expect::<VolumeRow>(&id)?.owner.is_some_and(|it| it.kind == OwnerKind::Claim);
@@ -240,7 +245,8 @@ fn end_guest(tx: &mut Tx<'_>, id: VolumeId, takes: bool) -> Step<()> {
     Ok(())
 }
 
-/// Where a rehearsal puts a volume's clone. That stays within the volume's tenant.
+/// The path of a volume's clone in the rehearsal `name`. The clone stays within the volume's
+/// tenant.
 pub fn rehearsal_path(tx: &Tx<'_>, id: VolumeId, name: &str) -> Step<String> {
     let path = mirrors::path_of(tx, id)?;
     if let Some(tenant) = tenants::at(tx, &path)? {
@@ -272,7 +278,8 @@ fn rehearse(tx: &mut Tx<'_>, id: VolumeId, name: &str, now_unix_ms: u64) -> Step
     clones::clone_volume(tx, snapshot, new, None).map(drop)
 }
 
-/// Purges a secondary that has nothing but scratch. That also ends its mirror.
+/// Purges a mirror volume that has no complete sync, or that only carried a template. This also
+/// ends its mirror.
 pub(super) fn discard(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     deletion::delete(tx, &id_text(id.0), true, None).map(drop)
 }

@@ -28,7 +28,7 @@ impl MirrorRole {
     }
 }
 
-/// What a policy says about each of its volumes. A promoted volume keeps this.
+/// The settings that a mirror policy gives to each of its volumes. A promoted volume keeps them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorTerms {
     pub policy: String,
@@ -53,7 +53,8 @@ pub struct MirrorPolicyRow {
     pub inherited_after: Option<VolumeId>,
 }
 
-/// The policies have changed, and are not yet applied to the volumes after this one.
+/// Present while changed policies are being applied. Volumes with a higher id than this one have
+/// not been updated yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorSweepRow(pub VolumeId);
 
@@ -88,7 +89,7 @@ impl Default for SecondarySettingsRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum PointHealth {
     Good,
-    /// Recovered metadata cannot confirm it, so no sync is written on top of it.
+    /// The metadata was recovered, and cannot confirm the content. No sync may use it as a base.
     Doubtful,
     Damaged,
 }
@@ -98,21 +99,23 @@ pub enum PointHealth {
 pub struct MirrorPoint {
     pub id: u64,
     pub snapshot: VolumeSnapshotId,
-    /// It has all writes from before this time, by this site's [mirror clock](super::clock).
+    /// The snapshot contains all writes from before this time, by this site's [mirror
+    /// clock](super::clock).
     pub unix_ms: u64,
     pub health: PointHealth,
-    /// The peer is known to have had it.
+    /// Whether the peer is known to have had this point.
     pub is_shared: bool,
 }
 
 /// What a secondary's head holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SecondaryHead {
-    /// The newest point. Also for volumes that are not secondaries.
+    /// The head equals the newest point. Volumes that are not secondaries also have this value.
     Clean,
-    /// Anything.
+    /// The head's content is unknown, so the head must be replaced before it is used.
     Dirty,
-    /// `base`, or else zeros, with the changes up to `point` before `offset`, and some after it.
+    /// A sync is copying `point` on top of `base`, or of zeros if there is no base. The copy is
+    /// complete before the byte `offset`, and may be partial after it.
     Receiving { holder: u64, point: u64, base: Option<VolumeSnapshotId>, offset: u64 },
 }
 
@@ -156,7 +159,8 @@ impl Verification {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorRow {
     pub peer: PeerId,
-    /// Its name between the sites. That of a snapshot while the volume receives a template.
+    /// The id by which both sites know the volume. While the volume receives a template, this is
+    /// the disk id of that snapshot.
     pub disk: DiskId,
     pub role: MirrorRole,
     /// Raised by every promotion. Of two demoted sites, the one with the lower number follows.
@@ -166,18 +170,19 @@ pub struct MirrorRow {
     /// Oldest first.
     pub points: Vec<MirrorPoint>,
     pub head: SecondaryHead,
-    /// It began as a secondary.
+    /// Whether the volume was created here as a secondary.
     pub is_from_peer: bool,
-    /// A policy of this site selects it. Otherwise a primary is mirrored because it was promoted.
+    /// Whether a policy of this site selects the volume. If not, a primary is mirrored only because
+    /// it was promoted.
     pub is_selected: bool,
     /// An admin has agreed that the peer's content replaces that of this demoted volume.
     pub may_be_replaced: bool,
-    /// The source offers this secondary no more.
+    /// The source no longer offers syncs for this secondary.
     pub has_ended: bool,
     pub received: Received,
     /// An admin has asked for a repair, so the next sync must not trust what this volume holds.
     pub needs_full_copy: bool,
-    /// It has a meaning only for a secondary.
+    /// The state of the comparison with the source. Meaningful only for a secondary.
     pub verification: Verification,
 }
 
@@ -185,14 +190,17 @@ pub struct MirrorRow {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Received {
     pub syncs: u64,
-    /// By the source's clock. For a template: its last progress, by this site's.
+    /// The time of the offer, by the source's clock. For a template, the time of its last progress,
+    /// by this site's clock.
     pub offer_unix_ms: u64,
     pub stats: MirrorSyncStats,
-    /// The source's wrapping. Only a change of it replaces this site's.
+    /// The wrapped key that the source last sent. This site's wrapped key is replaced only when the
+    /// source's changes.
     pub key: Option<WrappedKey>,
-    /// To which the source has assigned it.
+    /// The hosts to which the volume is assigned at the source.
     pub hosts: Vec<String>,
-    /// For people: what could not follow the source.
+    /// A message for users, for example about a name or a key that could not be taken from the
+    /// source.
     pub remark: String,
 }
 
@@ -254,28 +262,29 @@ pub struct MirrorGroupRow;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptSyncRow {
     pub point: u64,
-    /// When it became whole, by this site's clock.
+    /// When the sync was committed, by this site's clock.
     pub unix_ms: u64,
-    /// The interval at that time.
+    /// The mirror's sync interval when this sync was committed.
     pub interval_seconds: u32,
-    /// It stays at least until then, whatever the retention says.
+    /// The sync is kept at least until this time, regardless of the retention rules.
     pub until_unix_ms: u64,
-    /// It has expired and is hidden, but somebody may still read it.
+    /// The sync has expired and its snapshot is hidden, but a client may still be reading it.
     pub is_held: bool,
 }
 
-/// A snapshot of a secondary: an empty layer on the sync at this place.
+/// Marks a user's snapshot of a secondary, which consists of an empty layer on top of the sync at
+/// this position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SyncAliasRow(pub ParentRef);
 
 /// A snapshot that clones on both sites read through. The key is the snapshot and the peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TemplateRow {
-    /// Its name between the sites.
+    /// The id by which both sites know the template.
     pub id: DiskId,
-    /// The peer may read it while it may read this volume.
+    /// The peer may read the template for as long as it may read this volume.
     pub offered_for: Option<VolumeId>,
-    /// 0 if it was taken here.
+    /// When the template was received from the peer, or 0 if it originated at this site.
     pub received_unix_ms: u64,
 }
 
@@ -332,6 +341,6 @@ pub struct SyncHeader {
 pub struct OpenSyncRow {
     pub header: SyncHeader,
     pub volumes: Vec<(VolumeId, SourceVolume)>,
-    /// What its only volume receives, if that is a template.
+    /// The template being received, if this is a template sync. Such a sync has only one volume.
     pub template: Option<SourceTemplate>,
 }

@@ -8,7 +8,8 @@ use crate::tx::Tx;
 use crate::{Step, snapshots};
 use ogee_common::id::VolumeId;
 
-/// Writes a mirror and its indexes. Releases the points and the sync that it no longer has.
+/// Writes a mirror's row and its indexes. Removes the snapshots of former points if nothing else
+/// needs them, and the record of a sync that the row no longer refers to.
 pub(crate) fn put(tx: &mut Tx<'_>, id: VolumeId, row: &MirrorRow) -> Step<()> {
     let old = tx.get::<MirrorRow>(&id)?;
     tx.put(&id, row);

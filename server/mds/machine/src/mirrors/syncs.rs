@@ -1,8 +1,11 @@
 //! The secondary's side of a sync: prepare the heads, record progress, commit.
 //!
-//! Invariants: a head holds exactly its base when a copy begins at offset 0. Whatever takes one
-//! volume out of a sync deletes the sync's row, so the commit is for all volumes or none. The
-//! source chooses no id, replaces no other volume, and deletes no snapshot.
+//! Invariants:
+//! - When a copy begins at offset 0, the head has exactly the content of its base.
+//! - Any command that takes one volume out of a sync deletes the sync's row, so that a sync commits
+//!   for all of its volumes or for none.
+//! - The source, which may be hostile, cannot choose ids, replace other volumes or delete
+//!   snapshots.
 
 use crate::access::{peers, tenants};
 use crate::layers::rows::{FilledRow, LayerRow};
@@ -32,11 +35,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 const DAY_MS: u64 = 86_400_000;
-/// How long a sync stays that may be better than the ones after it.
+/// How long to keep the last sync from before a possible data loss, because later syncs may contain
+/// the damage.
 const RETAINED_MS: u64 = 7 * DAY_MS;
 /// Twice the longest interval between syncs.
 const USUAL_GAP_MS_MAX: u64 = 2 * DAY_MS;
-/// Ends the name of the snapshot that keeps what a demoted volume held.
+/// The name suffix of the snapshot that preserves the content of a demoted volume.
 pub const DEMOTED_SUFFIX: &str = "-demoted";
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,11 +48,13 @@ pub struct NewSync {
     pub holder: u64,
     pub header: SyncHeader,
     pub volumes: Vec<SourceVolume>,
-    /// Their newest points before the offer was asked for. So a late offer cannot go back in time.
+    /// Each volume's newest point at the time when the offer was requested. The sync is refused if
+    /// a point has changed since, so that a delayed offer cannot restore older content.
     pub expected: BTreeMap<DiskId, u64>,
     /// The demoted volumes that may become secondaries.
     pub following: BTreeSet<VolumeId>,
-    /// The groups that the worker is copying. They keep the templates that they have begun.
+    /// The groups that the worker is copying. This sync must not take over a template that one of
+    /// them is receiving.
     pub running: BTreeSet<u64>,
 }
 
@@ -87,7 +93,7 @@ pub(super) fn begin(tx: &mut Tx<'_>, sync: &NewSync, now_unix_ms: u64) -> Step<B
     Ok(BegunSync::Copy { holder: *holder, copies, is_template: false })
 }
 
-/// Whether the peer may write this volume, or make it.
+/// Fails unless the peer may overwrite or create this volume.
 fn check(tx: &Tx<'_>, sync: &NewSync, source: &SourceVolume) -> Step<()> {
     let blocked = |why: String| Err(MirrorRefusal::blocked(&source.path, why).into());
     namespace::check_size(0, source.size_bytes, source.options.sector_bytes)?;
@@ -131,7 +137,8 @@ fn check(tx: &Tx<'_>, sync: &NewSync, source: &SourceVolume) -> Step<()> {
     Ok(())
 }
 
-/// The best base that is here, and the template that must arrive first, on top of that base.
+/// Returns the best base that exists at this site, and the template, if any, that must first be
+/// received on top of that base.
 fn base_for<'s>(
     tx: &Tx<'_>,
     header: &SyncHeader,
@@ -224,7 +231,7 @@ fn pool_for(tx: &Tx<'_>, header: &SyncHeader, source: &SourceVolume) -> Step<Poo
     Err(MirrorRefusal::blocked(&source.path, why).into())
 }
 
-/// Makes a secondary whose head holds `base`.
+/// Creates a secondary whose head has the content of `base`.
 fn create(
     tx: &mut Tx<'_>,
     header: &SyncHeader,
@@ -234,7 +241,7 @@ fn create(
 ) -> Step<VolumeId> {
     let mut row = MirrorRow::new(header.peer, source.disk, MirrorRole::Secondary);
     let number = tx.last_id(Counter::Volume)? + 1;
-    // With the time in it, a taken name fails only one attempt.
+    // The temporary name includes the time, so that a collision fails only one attempt.
     let path = format!("{CARRIER_PREFIX}{number}-{:08x}", header.unix_ms & 0xffff_ffff);
     let new = NewVolume {
         path: &path,
@@ -275,7 +282,8 @@ fn create(
     Ok(id)
 }
 
-/// A demoted volume keeps its content as a snapshot, which is its last sync for now.
+/// Turns a demoted volume into a secondary. Its content is kept as a snapshot, which serves as its
+/// last sync until a new one commits. Does nothing to a secondary.
 fn become_secondary(
     tx: &mut Tx<'_>,
     id: VolumeId,
@@ -292,12 +300,14 @@ fn become_secondary(
         keep(tx, id, &last, row.terms.interval_seconds, now_ms);
         keep_longer(tx, id, &last, now_ms)?;
     }
-    // However recent the demotion, this content lacks all that the peer wrote since they parted.
+    // Date the point from when the sites diverged, not from the demotion, because this content
+    // lacks everything that the peer has written since then.
     let parted = row.point(base).or(row.points.iter().rfind(|point| point.is_shared));
     let unix_ms = parted.map_or(tx.expect::<VolumeRow>(&id)?.created_unix_ms, |it| it.unix_ms);
     row.points.pop();
     row.points.push(MirrorPoint { unix_ms, ..last });
-    // Its head may have live readers, who must not see the syncs that come.
+    // Mark the head as dirty so that it is replaced. It may still have readers, which must not see
+    // the writes of later syncs.
     let head = SecondaryHead::Dirty;
     let role = MirrorRole::Secondary;
     let verification = row.verification.reset().restarted(false);
@@ -323,8 +333,9 @@ fn keep_longer(tx: &mut Tx<'_>, id: VolumeId, point: &MirrorPoint, now_unix_ms: 
     Ok(())
 }
 
-/// Extends the retention of the syncs from before a data loss by a long gap between two syncs.
-/// Such a sync may be the only copy of some writes, and the gap may be a jump of the clock.
+/// After an unusually long gap between two syncs, adds that gap to the retention of the syncs from
+/// before a data loss. Such a sync may be the only copy of some writes, and the gap may be a jump
+/// of the clock.
 fn discount_gap(tx: &mut Tx<'_>, id: VolumeId, last_unix_ms: u64, now_unix_ms: u64) -> Step<()> {
     let gap_ms = now_unix_ms.saturating_sub(last_unix_ms);
     if gap_ms <= USUAL_GAP_MS_MAX {
@@ -355,7 +366,7 @@ fn prepare(
         {
             offset.min(source.size_bytes)
         }
-        // Without a point, it was made a moment ago.
+        // A secondary without a point has just been created on this base.
         SecondaryHead::Clean
             if row.points.last().is_none_or(|last| Some(last.snapshot) == base) =>
         {
@@ -363,7 +374,8 @@ fn prepare(
         }
         _ => heads::reset_head(tx, id, base).map(|()| 0)?,
     };
-    // After a rollback to a smaller size, the copy zeroes the rest. The volume may grow again.
+    // If the source was rolled back to a smaller size, keep the base's size during the copy, which
+    // zeroes the excess. Otherwise old data would reappear when the volume grows.
     let base_bytes =
         base.map(|id| tx.expect::<SnapshotRow>(&id)).transpose()?.map(|s| s.size_bytes);
     heads::take_head(tx, id, source.size_bytes.max(base_bytes.unwrap_or(0)))?;
@@ -381,7 +393,7 @@ fn prepare(
     })
 }
 
-/// Fails with `Fenced` if the sync is over.
+/// Returns the open sync of `holder`. Fails with `Fenced` if that sync has ended.
 pub fn open(tx: &Tx<'_>, holder: u64) -> Step<OpenSyncRow> {
     Ok(tx.get(&holder)?.ok_or(MirrorRefusal::Fenced)?)
 }
@@ -504,7 +516,8 @@ fn publish(
     points::tie(tx, &taken)
 }
 
-/// Tells of a sync that may have the only copy of some writes, before it expires.
+/// Returns a warning for the user if a retained sync may have the only copy of some writes, with
+/// the time left until it expires.
 fn before_break(tx: &Tx<'_>, id: VolumeId, now_unix_ms: u64) -> Step<Option<String>> {
     for ((_, snapshot), kept) in tx.under::<KeptSyncRow>(&id)? {
         if now_unix_ms < kept.until_unix_ms
@@ -544,7 +557,8 @@ fn follow_settings(
     else {
         return Ok(());
     };
-    // A wrong wrapping would make the whole history unreadable, so the former one outlasts that.
+    // A wrongly wrapped key from the source would make all syncs unreadable, so keep the former
+    // wrapped key for as long as they are kept.
     match unless_refused(encryption::rekey(tx, id, key, Some(7 * DAY_MS)))? {
         Some(_) => {
             if is_rekeyed {
@@ -558,7 +572,7 @@ fn follow_settings(
     Ok(())
 }
 
-/// Ends the name of a secondary whose own name is taken.
+/// The suffix for the name of a secondary whose proper name is taken.
 pub fn spare_suffix(id: VolumeId) -> String {
     format!(".mirror-{}", id.0)
 }
@@ -568,7 +582,8 @@ fn try_rename(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<bool> {
         && unless_refused(lifecycle::rename(tx, &id_text(id.0), path, true))?.is_some())
 }
 
-/// Gives a secondary the path that it has at the source. Says why, if it keeps another.
+/// Renames a secondary to the path that it has at the source. If that is not possible, returns the
+/// reason.
 fn follow_name(
     tx: &mut Tx<'_>,
     id: VolumeId,
@@ -587,8 +602,10 @@ fn follow_name(
     if old != new && !may_join {
         return Ok(Some(format!("{wanted} would belong to another tenant here")));
     }
-    // The source has renamed or deleted that one. Guests must not find it under this name. But
-    // each site may have a volume of this name, and ours keeps it while it runs at the other.
+    // If another secondary of this peer has the name, the source has renamed or deleted that
+    // volume, so move it aside before guests find it under this name. The exception is a volume
+    // that originated here: both sites may have a volume of this name, and ours keeps the name
+    // while it runs at the other site.
     let gives_way = |it: MirrorRow| {
         let is_at_home = is_from_peer && !it.is_from_peer && !it.has_ended;
         it.is_secondary() && it.peer == header.peer && !is_at_home

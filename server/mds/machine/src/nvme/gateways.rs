@@ -1,7 +1,8 @@
 //! Which gateways an export has.
 //!
-//! Invariants: each of them is registered, and its certificate reaches the volume. So being a
-//! gateway gives no new right. The owner is one of them.
+//! Invariants: each gateway of an export is registered, and its certificate already gives it access
+//! to the volume, so becoming a gateway grants no new right. The export's owner is one of its
+//! gateways.
 
 use crate::limits::NVME_PATHS_MAX;
 use crate::nvme::owners::begin_holding;

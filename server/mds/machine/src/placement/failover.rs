@@ -69,7 +69,8 @@ fn grant(
     Ok(())
 }
 
-/// Forgets which replicas of a pair are current. It does not fail over before a leader reports.
+/// Marks it as unknown which replica of a two-replica copyset is current. The copyset cannot fail
+/// over until a leader has reported.
 pub fn forget_current(tx: &mut Tx<'_>, copyset: CopysetId, now_unix_ms: u64) -> Step<()> {
     let row: CopysetRow = tx.expect(&copyset)?;
     if row.replicas.len() == PAIR as usize || tx.expect::<PoolRow>(&row.pool)?.replicas == PAIR {

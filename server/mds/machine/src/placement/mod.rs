@@ -20,7 +20,8 @@ use ogee_common::id::{CopysetId, LayerId, ReplicaId, SegmentIndex};
 use ogee_common::limits::{CHUNK_BYTES, SEGMENT_BYTES};
 use std::collections::BTreeSet;
 
-/// Only copysets with this many replicas fail over. Larger ones promise more than one copy.
+/// Only copysets with this many replicas fail over to a single replica. Larger copysets guarantee
+/// that each write has more than one copy.
 pub const PAIR: u32 = 2;
 
 /// The replica that continues alone, if the copyset has failed over.
@@ -56,7 +57,8 @@ pub fn replicas(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<ReplicaRow>> {
     Ok(all)
 }
 
-/// How many of a layer's first `size_bytes` lie in `copysets`. It may stop counting at `enough`.
+/// Returns how many of a layer's first `size_bytes` bytes are placed in `copysets`. May stop
+/// counting once the result has reached `enough`.
 pub fn bytes_in(
     tx: &Tx<'_>,
     id: LayerId,

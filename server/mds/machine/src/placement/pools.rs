@@ -1,8 +1,11 @@
-//! Creates, changes and removes pools. `docs/internals/pools.md` says how copysets follow.
+//! Creates, changes and removes pools. `docs/internals/pools.md` describes how the copysets adapt
+//! to a change.
 //!
-//! Invariants: a copyset's replicas are in distinct zones, even if zones changed during planning.
-//! A pool's row counts its copysets. They go only with the pool or with their last replica, because
-//! placements never change.
+//! Invariants:
+//! - The replicas of a new copyset are in distinct zones, even if zones changed during planning.
+//! - A pool's row has the number of its copysets.
+//! - A copyset is removed only with its pool or when its last replica is lost, because the
+//!   placements that refer to it never change.
 
 use crate::chunkservers::rows::ChunkserverRow;
 use crate::layers::rows::{LayerRow, TaskTodoRow};
@@ -28,9 +31,9 @@ use std::collections::BTreeSet;
 pub enum PoolCommand {
     /// Creates a pool with these copysets.
     Create { name: String, replicas: u32, copysets_wanted: u32, copysets: Vec<Vec<ChunkserverId>> },
-    /// Changes what a pool should have. `None` leaves a value as it is.
+    /// Sets a pool's desired numbers of replicas and copysets. `None` leaves a value as it is.
     Set { name: String, replicas: Option<u32>, copysets_wanted: Option<u32> },
-    /// Adds copysets to a pool, if it still has `present` ones.
+    /// Adds copysets to a pool. Fails with `PlanOutdated` unless it has exactly `present` copysets.
     Grow { pool: PoolId, present: u32, copysets: Vec<Vec<ChunkserverId>> },
     /// Deletes a pool without volumes, and retires its replicas.
     Remove { name: String },
@@ -40,7 +43,8 @@ pub enum PoolCommand {
     Compress { name: String, is_on: Option<bool>, after_seconds: Option<u64>, pass: Option<u64> },
 }
 
-/// A guest's working set should not be compressed, because each overwrite of it would need space.
+/// How long a page must stay unchanged before it is compressed. This should exclude a guest's
+/// working set, because overwriting a compressed page needs new space.
 const COMPRESS_AFTER_SECONDS_DEFAULT: u64 = 6 * 3600;
 
 pub fn run(tx: &mut Tx<'_>, command: &PoolCommand) -> Step {
@@ -125,12 +129,14 @@ fn grow(tx: &mut Tx<'_>, pool: PoolId, present: u32, copysets: &[Vec<Chunkserver
     Ok(CommandOutcome::Pool(pool))
 }
 
-/// Needs no chunkserver, so it also removes a pool whose disks are gone.
+/// Removes an unused pool and retires its replicas. This waits for no chunkserver, so it also works
+/// if the pool's disks are gone.
 fn remove(tx: &mut Tx<'_>, name: &str) -> Step {
     let pool = namespace::pool(tx, name)?;
     refuse_if_used(tx, pool)?;
     for (id, _) in tx.all::<CopysetRow>()?.into_iter().filter(|(_, row)| row.pool == pool) {
-        // These tasks are about deleted layers, whose data goes with the replicas.
+        // The remaining tasks concern deleted layers. They can count as done, because the data is
+        // deleted together with the replicas.
         for ((_, task), _) in tx.under::<TaskTodoRow>(&id)? {
             tasks::done(tx, task, id)?;
         }

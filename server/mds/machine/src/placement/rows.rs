@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct FailoverRow {
     /// The only replica that is known to have every write. `None` if any may be stale.
     pub sole: Option<ReplicaId>,
-    /// The Raft term that it was granted.
+    /// The Raft term in which `sole` was allowed to become the only voter.
     pub term: u64,
     pub since_unix_ms: u64,
 }
@@ -22,7 +22,7 @@ pub struct AcceptedRiskRow;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CompressionRow {
     pub is_on: bool,
-    /// How long a page must have gone unwritten.
+    /// How long a page must stay unchanged before it is compressed.
     pub after_seconds: u64,
     /// Changes whenever an admin requests a pass.
     pub pass: u64,
@@ -31,11 +31,13 @@ pub struct CompressionRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolRow {
     pub name: String,
-    /// Replicas that each copyset should have. Moves bring the copysets there.
+    /// The number of replicas that each copyset should have. Replica moves adjust the copysets to
+    /// it.
     pub replicas: u32,
     /// Number of copysets.
     pub copysets: u32,
-    /// The number of copysets that the operator has asked for. 0: it grows with the disks.
+    /// The number of copysets that the operator has asked for, or 0 to grow with the number of
+    /// disks.
     pub copysets_wanted: u32,
 }
 
@@ -105,7 +107,7 @@ pub enum OutReason {
     Lost,
     /// Its drive keeps failing. Only an operator marks it in again.
     Failing,
-    /// Its process keeps crashing. The MDS marks it in again when it has long been calm.
+    /// Its process keeps crashing. The MDS marks it in again after a long period without a crash.
     Flapping,
 }
 
@@ -141,9 +143,9 @@ pub struct RebalanceLimitRow(pub u64);
 /// A chunkserver that was declared lost. The row stays when the chunkserver is removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostChunkserverRow {
-    /// The copysets that may have lost writes with it.
+    /// The copysets that may have lost writes when this chunkserver was lost.
     pub copysets: Vec<CopysetId>,
-    /// The newest volume at that time.
+    /// The highest volume id at the time of that loss. Later volumes cannot have lost writes in it.
     pub last_volume: VolumeId,
 }
 
@@ -151,21 +153,23 @@ pub struct LostChunkserverRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostCopysetRow;
 
-/// A copyset that went back in time, and refuses clients until its leader has reported `task`.
+/// A salvage in progress. The copyset may have lost writes, and refuses clients until its leader
+/// has reported `task` as done.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SalvageRow {
     pub task: u64,
     /// `None` if the copyset continues with all its members, from older copies.
     pub survivor: Option<Survivor>,
-    /// The replicas from before, the survivor's old id among them.
+    /// The copyset's replicas before the salvage, including the survivor under its old id.
     pub former: Vec<ReplicaRow>,
 }
 
-/// A replica from before a finished salvage. It is kept while the survivor is the only member.
+/// A former replica of a salvaged copyset. It is kept while the survivor is the only member, in
+/// case the survivor is lost too.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FallbackRow(pub ReplicaRow);
 
-/// The replica that continues alone.
+/// The replica from which a salvaged copyset continues, under its old and its new id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survivor {
     pub old: ReplicaId,

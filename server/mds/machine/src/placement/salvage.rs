@@ -1,12 +1,14 @@
-//! Chunkservers that are lost permanently, and copysets that go back in time. The argument is in
-//! `docs/internals/salvage.md`.
+//! Records that chunkservers are permanently lost, and salvages the copysets that have lost their
+//! majority. A salvaged copyset may lose acknowledged writes. `docs/internals/salvage.md` has the
+//! correctness argument.
 //!
 //! Invariants:
-//! - The command that lets a copyset go back also ends every attach that has chunks in it, and
-//!   marks the snapshots there as unfit for comparison.
-//! - No replica is retired before the survivor works, and none at all without a survivor.
-//! - Placements keep naming a lost copyset, so its ranges never read as zeros. No task waits for
-//!   it.
+//! - The command that accepts a loss of writes in a copyset also ends the attach of every volume
+//!   with chunks there, and marks the affected snapshots as unfit bases for incremental copies.
+//! - No replica is retired before the survivor is in service. If there is no survivor, no replica
+//!   is retired at all.
+//! - Placements keep referring to a lost copyset, so that its ranges never read as zeros. No layer
+//!   task waits for a lost copyset.
 
 use crate::attach::taking;
 use crate::layers::rows::{FilledRow, LayerRow, TaskTodoRow};
@@ -39,13 +41,15 @@ pub struct DeadCopyset {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SalvageCommand {
-    /// Fails with `PlanOutdated` if one of the copysets has changed.
+    /// Marks the chunkservers as lost, and reduces each copyset in `dead` to its survivor. Fails
+    /// with `PlanOutdated` if one of the copysets has changed since the leader planned this.
     DeclareLost { chunkservers: Vec<ChunkserverId>, dead: Vec<DeadCopyset> },
     /// These copysets continue from older copies of their replicas.
     AcceptOlder { copysets: BTreeSet<CopysetId> },
-    /// The copyset has repeated what it may have missed.
+    /// Ends a salvage, after the copyset has repeated the layer tasks that it may have lost.
     Finish { copyset: CopysetId, task: u64 },
-    /// This attach has written all of a restore or import. Later salvages must know that.
+    /// Records that this attach has written all data of a restore or import, so that a later
+    /// salvage can tell whether that data may have been lost.
     MarkFilled { volume: VolumeId, epoch: AttachEpoch },
 }
 
@@ -93,7 +97,8 @@ pub fn run(tx: &mut Tx<'_>, command: &SalvageCommand, now_unix_ms: u64) -> Step 
     Ok(CommandOutcome::Done)
 }
 
-/// Leaves a copyset with only its survivor, or marks it as lost.
+/// Reduces a copyset to its survivor, which gets a new replica id. A copyset without a survivor is
+/// marked as lost.
 fn cut_down(tx: &mut Tx<'_>, dead: &DeadCopyset) -> Step<()> {
     let copyset = dead.copyset;
     let former = placement::replicas(tx, copyset)?;
@@ -119,7 +124,7 @@ fn cut_down(tx: &mut Tx<'_>, dead: &DeadCopyset) -> Step<()> {
 }
 
 fn lose(tx: &mut Tx<'_>, copyset: CopysetId, row: &CopysetRow) -> Step<()> {
-    // The end of one task may create another.
+    // Loop, because completing one layer task may create another for this copyset.
     while tx.has_under::<TaskTodoRow>(&copyset)? {
         for ((_, task), _) in tx.under::<TaskTodoRow>(&copyset)? {
             tasks::done(tx, task, copyset)?;
@@ -134,8 +139,9 @@ fn lose(tx: &mut Tx<'_>, copyset: CopysetId, row: &CopysetRow) -> Step<()> {
     Ok(())
 }
 
-/// Records that these copysets may have lost writes. A backup of an earlier snapshot may have those
-/// writes, so no later backup may build on it.
+/// Records that these copysets may have lost writes, and ends the attaches that use them. The
+/// backup of an existing snapshot may contain writes that the snapshot has now lost, so no later
+/// incremental backup may use such a snapshot as its base.
 fn go_back(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>, now_unix_ms: u64) -> Step<()> {
     for (id, layer) in tx.all::<LayerRow>()? {
         if !layer.dropping && !layers::copysets(tx, id, &layer)?.is_disjoint(copysets) {
@@ -153,8 +159,9 @@ fn go_back(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>, now_unix_ms: u64) ->
     end_attaches(tx, copysets)
 }
 
-/// A guest that ran on would trust its caches, and damage what is left on its disk. The new epoch
-/// also stops a guest that was saved.
+/// Ends the attaches of all volumes with data in these copysets. A guest that kept running would
+/// rely on cached data that its disk no longer has, and corrupt what is left. Raising the epoch
+/// also prevents a saved guest from resuming.
 fn end_attaches(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
     for (id, mut volume) in tx.all::<VolumeRow>()? {
         if placement::bytes_in(tx, volume.layer, volume.size_bytes, copysets, 1)? == 0 {
@@ -170,7 +177,8 @@ fn end_attaches(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> Step<()> {
     Ok(())
 }
 
-/// Whether the metadata has given this replica up, whatever its own group may say.
+/// Whether the metadata has abandoned this replica, even if its Raft group still lists it as a
+/// member.
 pub fn is_given_up(tx: &Tx<'_>, copyset: CopysetId, replica: ReplicaId) -> Step<bool> {
     let former = tx.get::<SalvageRow>(&copyset)?.unwrap_or_default().former;
     Ok(former.iter().any(|old| old.replica == replica)

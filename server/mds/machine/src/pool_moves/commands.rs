@@ -24,7 +24,8 @@ use serde::{Deserialize, Serialize};
 /// Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PoolMoveCommand {
-    /// Returns the task. `throttle` is bytes per second, or 0.
+    /// Starts to move a volume to `pool`, and returns the task. `throttle` is in bytes per second,
+    /// or 0 for no limit.
     Start { volume: VolumeId, pool: String, throttle: u64 },
     /// Like [`crate::command::Command::CloneVolume`], and starts to move the clone unless it is in
     /// `pool`.
@@ -42,7 +43,7 @@ pub enum PoolMoveCommand {
     Finish(Finish),
 }
 
-/// Carries out a command, which a member of `tenant` may have asked for.
+/// Applies a pool move command. `tenant` is the caller's tenant, if the caller belongs to one.
 pub(crate) fn run(
     tx: &mut Tx<'_>,
     command: &PoolMoveCommand,
@@ -117,7 +118,8 @@ fn start(
         migration: None,
         ..volume
     };
-    // This name is in no tenant's folder.
+    // The target is hidden by storing it as a deleted volume. Its name is outside every tenant's
+    // folder.
     deletion::put_deleted(tx, target, row, format!("target-of-task-{}", task.0));
     tx.put(&target, &MoveTargetRow(id));
     pool_moves::copy_options(tx, id, target)?;

@@ -14,7 +14,8 @@ use crate::{Step, layers, pool_moves};
 use ogee_common::id::{LayerId, VolumeId};
 use std::collections::BTreeSet;
 
-/// Adapts moves to what a command has changed.
+/// Inspects the changes of a command. Fails the moves that cannot continue, copies changed volume
+/// options to the targets, and releases the copies of removed snapshots.
 pub(crate) fn follow(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> Step<()> {
     for id in Vec::from_iter(tx.changed_keys::<VolumeRow>()) {
         if let Some(row) = tx.get::<PoolMoveRow>(&id)?
@@ -30,7 +31,8 @@ pub(crate) fn follow(tx: &mut Tx<'_>, command: &Command, now_unix_ms: u64) -> St
             failure::fail(tx, &row, &why, now_unix_ms)?;
         }
     }
-    // An old wrapping of the key must not live on in the target.
+    // Keep the target's options current, so that it does not retain a data key that is wrapped with
+    // an old key after a rekey.
     for id in Vec::from_iter(tx.changed_keys::<VolumeOptionsRow>()) {
         if let Some(row) = tx.get::<PoolMoveRow>(&id)? {
             pool_moves::copy_options(tx, id, row.target)?;
@@ -69,7 +71,8 @@ fn conflict_with_mirror(tx: &Tx<'_>, id: VolumeId, row: &PoolMoveRow) -> Step<Op
     Ok(None)
 }
 
-/// Fails the moves of which either side may have lost writes. A salvage marks all such layers.
+/// Fails each move whose volume or target may have lost writes. The salvage command has just
+/// changed the rows of all affected layers, which is how they are found.
 fn fail_salvaged(tx: &mut Tx<'_>, now_unix_ms: u64) -> Step<()> {
     let marked: BTreeSet<LayerId> = tx.changed_keys::<LayerRow>().collect();
     for (volume, row) in tx.all::<PoolMoveRow>()? {

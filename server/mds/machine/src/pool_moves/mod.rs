@@ -1,12 +1,12 @@
 //! Moves a volume to another pool. The argument is in `docs/internals/pool-moves.md`.
 //!
-//! A worker copies the volume into a hidden volume of the other pool, the *target* ([`steps`]).
-//! One command then exchanges the layers of the two ([`switch`]). Invariants:
-//! - Until that command, a move changes nothing that the volume's users see.
-//! - A move lasts exactly as long as its service task is open. Whatever ends the task deletes the
-//!   target, so a cancellation needs no worker.
-//! - No other command waits for a move or knows of it: [`crate::pool_moves::hooks::follow`] looks
-//!   at what each has changed.
+//! A worker copies the volume into a hidden volume of the other pool, the *target* ([`steps`]). One
+//! command then exchanges the layers of the two volumes ([`switch`]). Invariants:
+//! - Until the switch, a move changes nothing that the volume's users see.
+//! - A move lasts exactly as long as its service task is open. Any command that ends the task also
+//!   deletes the target, so a cancellation needs no worker.
+//! - Other commands neither wait for a move nor check for one. Instead,
+//!   [`crate::pool_moves::hooks::follow`] inspects each command's changes and adapts the move.
 
 pub mod cleanup;
 pub mod commands;
@@ -50,7 +50,8 @@ pub fn is_target(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
     Ok(tx.has::<MoveTargetRow>(&volume)?)
 }
 
-/// The move of a task, if `holder` owns that. Fails with `NotFound` or `Fenced`.
+/// Returns the volume and the move of `holder`'s task. Fails with `NotFound`, or with `Fenced` if
+/// `holder` no longer owns the task.
 pub fn held(tx: &Tx<'_>, holder: ServiceTaskHolder) -> Step<(VolumeId, PoolMoveRow)> {
     let found = of_task(tx, holder.task, &service_tasks::held(tx, holder)?)?;
     Ok(found.ok_or(CommandRefusal::NoSuchServiceTask(holder.task))?)
@@ -65,7 +66,7 @@ fn of_task(
     Ok(tx.get::<PoolMoveRow>(&volume)?.filter(|row| row.task == id).map(|row| (volume, row)))
 }
 
-/// A volume's snapshots, also hidden ones. The order of their ids is the order in time.
+/// All snapshots of a volume, including hidden ones. Ids increase with the time of creation.
 fn snapshots_of(tx: &Tx<'_>, volume: VolumeId) -> Step<BTreeMap<VolumeSnapshotId, SnapshotRow>> {
     let names = tx.under::<SnapshotNameRow>(&volume)?;
     names.into_iter().map(|(_, SnapshotNameRow(id))| Ok((id, tx.expect(&id)?))).collect()

@@ -1,4 +1,4 @@
-//! Works out from the rows what a move still has to copy.
+//! Computes from the metadata what a pool move still has to copy.
 
 use crate::attach::taking;
 use crate::layers::filled;
@@ -22,7 +22,8 @@ pub(crate) fn is_attached(tx: &Tx<'_>, row: &PoolMoveRow, epoch: AttachEpoch) ->
     Ok(tx.expect::<VolumeRow>(&row.target)?.attached.is_some_and(|it| it.epoch == epoch))
 }
 
-/// Whether a snapshot moves with its volume. One that only clones read stays with them.
+/// Whether a snapshot must be copied to the new pool. A snapshot that only clones need stays in the
+/// old pool with them.
 pub(crate) fn moves_along(tx: &Tx<'_>, id: VolumeSnapshotId) -> Step<bool> {
     snapshots::is_needed_by_volume(tx, id, &tx.expect(&id)?)
 }
@@ -46,7 +47,7 @@ pub fn is_only_head_left(tx: &Tx<'_>, volume: VolumeId, row: &PoolMoveRow) -> St
     Ok(row.copying.is_none() && pending(tx, volume, row)?.is_empty())
 }
 
-/// Whether the base is the newest snapshot of the head, and has its present size.
+/// Whether the base is the newest snapshot of the head layer, and has the volume's current size.
 ///
 /// Only then may the head be copied, because a failed switch leaves the head's pages in the target,
 /// and only the copy of a snapshot that is newer than those pages overwrites them all. Hidden
@@ -85,9 +86,9 @@ pub(crate) fn unmarked_layers(tx: &Tx<'_>, target: VolumeId) -> Step<BTreeMap<La
     Ok(unmarked)
 }
 
-/// The nearest ancestor of `snapshot` that is no larger and that `target` has, and its copy. This
-/// is usually the parent of its layer, but the snapshots of a former secondary alternate between
-/// layers.
+/// Returns the id of the nearest ancestor of `snapshot` that is no larger and has a copy in
+/// `target`, together with that copy. This is usually the parent of the snapshot's layer, but the
+/// snapshots of a former secondary alternate between layers.
 pub(crate) fn copied_before(
     tx: &Tx<'_>,
     snapshot: &SnapshotRow,
@@ -102,7 +103,8 @@ pub(crate) fn copied_before(
             && let copy = tx.expect::<SnapshotRow>(&copy)?
             && copy.size_bytes <= snapshot.size_bytes
         {
-            // A template may be moving too.
+            // The parent may be another volume's snapshot, whose copy belongs to that volume's own
+            // move.
             return Ok((copy.volume == target).then_some((original, copy)));
         }
     }

@@ -4,16 +4,18 @@ use crate::layers::rows::ParentRef;
 use ogee_common::id::{LayerId, ServiceTaskId, VolumeId, VolumeSnapshotId};
 use serde::{Deserialize, Serialize};
 
-/// The move of the volume in the key. All snapshots here are that volume's.
+/// A pool move in progress, keyed by the volume that moves. The snapshot ids in this row refer to
+/// that volume, not to the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PoolMoveRow {
     pub task: ServiceTaskId,
     pub target: VolumeId,
-    /// The layer that the target's head stands for.
+    /// The layer of the volume that corresponds to the target's head.
     pub layer: Option<LayerId>,
-    /// What the target's head holds; `None` for nothing. Pinned.
+    /// The snapshot whose content the target's head has, or `None` if the head started empty. The
+    /// move pins this snapshot.
     pub base: Option<VolumeSnapshotId>,
-    /// What the worker is writing over it. Pinned.
+    /// The snapshot that the worker is copying on top of `base`. The move pins this snapshot.
     pub copying: Option<VolumeSnapshotId>,
     /// Snapshots up to this one are copied, or need no copy.
     pub last: VolumeSnapshotId,
@@ -21,14 +23,14 @@ pub struct PoolMoveRow {
     pub template: Option<ParentRef>,
 }
 
-/// The volume that moves into the one in the key.
+/// The volume that is being moved, keyed by the target of its move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveTargetRow(pub VolumeId);
 
-/// The target's snapshot that equals the one in the key. It is pinned.
+/// The target's copy of a snapshot, keyed by the original. The move pins the copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotCopyRow(pub VolumeSnapshotId);
 
-/// A snapshot that a move needs. Deleting it only hides it.
+/// Pins a snapshot that a move needs. Deleting a pinned snapshot only hides it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovePinRow;

@@ -1,10 +1,12 @@
-//! What a move's worker copies next: each snapshot in the order of time, and at last the head.
+//! Decides what the worker of a pool move copies next: each snapshot, oldest first, and finally the
+//! head.
 //!
-//! The target gets a layer for each layer of the volume, so the tree of rollbacks stays the same.
-//! Invariants:
-//! - The target's head differs from the base only in pages that the next step will write.
-//! - A worker writes only after it has shown the task's fence together with its attach, and every
-//!   copyset refuses earlier attaches. So a worker that was replaced never writes a later step.
+//! The target gets a layer for each layer of the volume, which preserves the branches that
+//! rollbacks have created. Invariants:
+//! - The target's head differs from the base snapshot only in pages that the next step will write.
+//! - A worker writes only after it has presented the task's fence together with its attach epoch,
+//!   and every copyset rejects earlier attaches. A worker that was replaced therefore cannot
+//!   overwrite the data of a later step.
 
 use crate::attach::taking;
 use crate::layers::filling;
@@ -32,13 +34,14 @@ use ogee_proto::Work;
 use ogee_proto::mds::{HydrateTask, MoveTask};
 use serde::{Deserialize, Serialize};
 
-/// A worker's report. It has no write in flight. Idempotent.
+/// A worker's progress report, which it sends while it has no write in flight. Idempotent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Advance {
     pub holder: ServiceTaskHolder,
-    /// Of its attach of the target. With any other, the command does nothing.
+    /// The epoch of the worker's attach of the target. The move advances only if that attach is
+    /// current.
     pub epoch: AttachEpoch,
-    /// The snapshot that it has finished.
+    /// The snapshot that the worker has finished copying.
     pub copied: Option<VolumeSnapshotId>,
     /// A new hidden snapshot, to copy if only the head is left.
     pub catch_up: Option<VolumeSnapshotId>,
@@ -65,7 +68,8 @@ pub(super) fn advance(tx: &mut Tx<'_>, report: &Advance, now_unix_ms: u64) -> St
         if row.copying.is_none()
             && let Some(next) = progress::pending(tx, volume, &row)?.pop_first().or(catch_up)
             && let Some(snapshot) = tx.get::<SnapshotRow>(&next)?
-            // Its group may yet be dropped, whatever pins it.
+            // Wait for an unconfirmed snapshot, because dropping its group would remove it even if
+            // it is pinned.
             && snapshot.state != SnapshotState::Confirming
         {
             pin(tx, next)?;
@@ -83,15 +87,18 @@ pub(super) fn advance(tx: &mut Tx<'_>, report: &Advance, now_unix_ms: u64) -> St
     Ok(CommandOutcome::Done)
 }
 
-/// A worker reads no backups, and the restore's own hydrate task may have ended or never existed.
-/// So a move orders one task for each lazy layer that it meets, and fails if that task does.
+/// Starts a hydrate task if the snapshot being copied still depends on a backup. A move's worker
+/// cannot read backups, and the restore's own hydrate task may have ended or never existed. The
+/// move creates one task for each lazily restored layer, and fails if that task ends without
+/// hydrating the layer.
 fn hydrate_source(tx: &mut Tx<'_>, row: &PoolMoveRow, now_unix_ms: u64) -> Step<()> {
     // A new head gets a snapshot before it is copied.
     let Some(copying) = row.copying else { return Ok(()) };
     let snapshot: SnapshotRow = tx.expect(&copying)?;
     let Some((layer, backup)) = volumes::backup_below(tx, snapshot.layer)? else { return Ok(()) };
     let ids = ((u128::from(row.task.0) << 64) | u128::from(layer.0)).to_le_bytes();
-    // Callers choose keys too. With the backup's root, an outsider cannot guess this one.
+    // Users can choose task keys too. Mixing in the backup's root keeps an outsider from guessing
+    // this key and taking it first.
     let key: [u8; 16] = std::array::from_fn(|at| ids[at] ^ backup.root[at]);
     if let Some(ServiceTaskKeyRow(task)) = tx.get(&key)? {
         if !service_tasks::find(tx, task)?.state.is_open() {
@@ -119,8 +126,8 @@ fn hydrate_source(tx: &mut Tx<'_>, row: &PoolMoveRow, now_unix_ms: u64) -> Step<
     Ok(())
 }
 
-/// The worker waits for this fence. So no snapshot of the layer needs a seal, now or after the
-/// move.
+/// Fences the target's head against earlier workers, if one may still write. The current worker
+/// waits for this fence, so no snapshot of the layer needs a seal, during or after the move.
 fn fence_earlier_workers(tx: &mut Tx<'_>, target: VolumeId) -> Step<()> {
     let row: VolumeRow = tx.expect(&target)?;
     let head: LayerRow = tx.expect(&row.layer)?;
@@ -131,7 +138,8 @@ fn fence_earlier_workers(tx: &mut Tx<'_>, target: VolumeId) -> Step<()> {
     Ok(())
 }
 
-/// Takes the target's snapshot for `original`, if that needs one.
+/// Snapshots the target and records the result as the copy of `original`, unless `original` does
+/// not have to exist after the move.
 fn keep_copy(
     tx: &mut Tx<'_>,
     target: VolumeId,
@@ -238,7 +246,8 @@ fn resize_target(tx: &mut Tx<'_>, id: VolumeId, size_bytes: u64) -> Step<()> {
     let mut target: VolumeRow = tx.expect(&id)?;
     if target.size_bytes != size_bytes {
         target.size_bytes = size_bytes;
-        // A late repetition of a report may come while the worker writes.
+        // End the attach, because a delayed duplicate of a report may cause this resize while the
+        // worker is writing.
         taking::end_attach(tx, &mut target)?;
         tx.put(&id, &target);
     }

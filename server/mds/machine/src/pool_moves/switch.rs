@@ -1,7 +1,9 @@
-//! The end of a move: the volume and its target exchange their layers, and the target is purged.
+//! The switch, which completes a pool move: the volume and its target exchange their layers, and
+//! the target, which now has the old layers, is purged.
 //!
-//! Invariants: the volume and its snapshots keep their ids and all that hangs on those. No layer
-//! changes its pool or its parent. So clones of the volume read on, from a purged volume.
+//! Invariants: the volume and its snapshots keep their ids, and therefore everything that refers to
+//! those ids. No layer changes its pool or its parent, so existing clones of the volume continue to
+//! read from the old layers, which now belong to the purged target.
 
 use crate::attach::holds;
 use crate::layers::flatten;
@@ -24,23 +26,26 @@ use ogee_common::id::{AttachEpoch, VolumeId, VolumeSeq, VolumeSnapshotId};
 use ogee_common::name::id_text;
 use serde::{Deserialize, Serialize};
 
-/// Workers stay below this epoch, and the switch fences all up to it. So the fence of a target's
-/// head tells a recovery of the metadata whether the switch has happened.
+/// The upper bound for the attach epochs of a move's workers. The switch fences every epoch up to
+/// this one, so a metadata recovery can tell from the fence of the target's head whether the switch
+/// has happened.
 pub const WORKER_EPOCH_MAX: AttachEpoch = AttachEpoch(1_000_000);
 
-/// A worker has copied the head's changes since `base`, under the hold with this `token`.
+/// A worker's request for the switch. The worker has copied all changes of the head since `base`,
+/// during the write hold that `token` identifies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finish {
     pub holder: ServiceTaskHolder,
     pub token: u64,
-    /// Of its attach of the target.
+    /// The epoch of the worker's attach of the target.
     pub epoch: AttachEpoch,
     pub base: VolumeSnapshotId,
-    /// For the task's result.
+    /// The number of bytes copied, which is reported in the task's result.
     pub copied_bytes: u64,
 }
 
-/// Fails with `InUse` if the target may differ from the volume, or like [`held`].
+/// Performs the switch and completes the task. Fails with `InUse` if the target may differ from the
+/// volume, or like [`held`].
 pub(super) fn finish(tx: &mut Tx<'_>, report: &Finish, now_unix_ms: u64) -> Step {
     let (id, row) = held(tx, report.holder)?;
     let step = progress::next(tx, report.holder, report.epoch)?;
@@ -59,7 +64,8 @@ pub(super) fn finish(tx: &mut Tx<'_>, report: &Finish, now_unix_ms: u64) -> Step
     // The user may have flattened the volume after its target had become a clone.
     if is_meant_to_be_flat && layers::cloned_from(tx, new_head)?.is_some() {
         match flatten::volume(tx, &id_text(id.0), false, now_unix_ms) {
-            // With too many flattens running, it stays a clone, as `ogee volume show` says.
+            // If too many flattens are running, the volume stays a clone. `ogee volume show`
+            // reports that.
             Ok(_) | Err(Halt::Refused(_)) => {}
             Err(fatal) => return Err(fatal),
         }
@@ -68,8 +74,9 @@ pub(super) fn finish(tx: &mut Tx<'_>, report: &Finish, now_unix_ms: u64) -> Step
     Ok(CommandOutcome::Done)
 }
 
-/// For a recovery that has found the switch on the chunkservers. Snapshots whose copies these rows
-/// do not know are deleted. The recovery finds the copies as lost snapshots.
+/// Repeats the switch during a metadata recovery, when the chunkservers show that it has already
+/// happened. Snapshots whose copies are not recorded in the recovered metadata are deleted. The
+/// recovery then finds those copies as lost snapshots.
 pub fn repeat(tx: &mut Tx<'_>, id: VolumeId, row: &PoolMoveRow, now_unix_ms: u64) -> Step<()> {
     for (snapshot, original) in snapshots_of(tx, id)? {
         if !tx.has::<SnapshotCopyRow>(&snapshot)? {
@@ -87,9 +94,11 @@ pub fn repeat(tx: &mut Tx<'_>, id: VolumeId, row: &PoolMoveRow, now_unix_ms: u64
     end_task(tx, id, row, 0, now_unix_ms)
 }
 
-/// For a recovery that is in doubt: ends a move, but keeps its target. The caller names that.
+/// Fails a move but keeps its target, for a metadata recovery that cannot tell whether the switch
+/// has happened. The caller must give the target a name.
 pub fn keep_both(tx: &mut Tx<'_>, id: VolumeId, row: &PoolMoveRow, now_unix_ms: u64) -> Step<()> {
-    // Hidden copies would be deleted, and they may be the only ones.
+    // Make the target's snapshots visible. Hidden ones would be deleted, although they may be the
+    // only remaining copies of the data.
     let mut target: VolumeRow = tx.expect(&row.target)?;
     for (snapshot, original) in snapshots_of(tx, id)? {
         let Some(SnapshotCopyRow(copy_id)) = tx.get(&snapshot)? else { continue };
@@ -118,7 +127,7 @@ fn end_task(
     let pool = tx.expect::<PoolRow>(&tx.expect::<VolumeRow>(&id)?.pool)?.name;
     let task = ServiceTaskRow {
         state: ServiceTaskState::Done,
-        // No character of a pool's name needs an escape.
+        // Pool names contain no characters that JSON would have to escape.
         result: format!(r#"{{"pool":"{pool}","copied_bytes":{copied_bytes}}}"#),
         done: copied_bytes,
         total: copied_bytes,
@@ -146,7 +155,7 @@ fn exchange(tx: &mut Tx<'_>, id: VolumeId, row: &PoolMoveRow) -> Step<()> {
         let created_unix_ms = original.created_unix_ms;
         take_place(tx, copy_id, &SnapshotRow { created_unix_ms, ..copy }, &original);
     }
-    // Their originals are gone, but layers of the target still lie on them.
+    // The remaining copies have no original any more, but are still parents of the new layers.
     for (snapshot, copy) in copies {
         give_snapshot(tx, snapshot, copy, id)?;
     }
@@ -155,7 +164,8 @@ fn exchange(tx: &mut Tx<'_>, id: VolumeId, row: &PoolMoveRow) -> Step<()> {
     std::mem::swap(&mut volume.pool, &mut target.pool);
     std::mem::swap(&mut volume.layer, &mut target.layer);
     std::mem::swap(&mut volume.first_layer, &mut target.first_layer);
-    // What stays for clones belongs to the volume's tenant, and mirror policies judge its labels.
+    // The old layers may remain for clones. They must still belong to the volume's tenant and match
+    // the same mirror policies, so the target takes the volume's path and labels.
     target.labels.clone_from(&volume.labels);
     target.name = namespace::path_of(tx, &volume)?;
     tx.put(&id, &volume);
@@ -164,7 +174,8 @@ fn exchange(tx: &mut Tx<'_>, id: VolumeId, row: &PoolMoveRow) -> Step<()> {
     purge_target(tx, row.target)
 }
 
-/// Gives a snapshot the data and the children of `other`. Both are ready.
+/// Points snapshot `id` at the data and the children of `other`, and keeps the rest of its row
+/// `own`. Both snapshots must be ready.
 fn take_place(tx: &mut Tx<'_>, id: VolumeSnapshotId, own: &SnapshotRow, other: &SnapshotRow) {
     assert_eq!(other.state, SnapshotState::Ready, "a seal's task knows its snapshot by id");
     let &SnapshotRow { layer, seq, segments, clones, rollbacks, .. } = other;
@@ -172,7 +183,8 @@ fn take_place(tx: &mut Tx<'_>, id: VolumeSnapshotId, own: &SnapshotRow, other: &
     tx.put(&(layer, seq), &LayerSnapshotRow(id));
 }
 
-/// Lets a hidden snapshot follow its layer. Its name has its id, so that name is free.
+/// Transfers a hidden snapshot to `volume`, which now owns its layer. The name cannot collide
+/// there, because it contains the snapshot's id.
 fn give_snapshot(
     tx: &mut Tx<'_>,
     id: VolumeSnapshotId,
@@ -189,7 +201,8 @@ fn give_snapshot(
     Ok(())
 }
 
-/// A snapshot that a salvage may have changed still differs from its backups and mirrors.
+/// Carries the salvage mark over to a snapshot's copy. If a salvage may have changed the original,
+/// the copy may differ from the original's backups and mirrors too.
 fn inherit_salvage(tx: &mut Tx<'_>, original: &SnapshotRow, copy: &SnapshotRow) -> Step<()> {
     if original.seq < tx.expect::<LayerRow>(&original.layer)?.salvaged_at {
         let layer: LayerRow = tx.expect(&copy.layer)?;

@@ -24,7 +24,7 @@ use std::collections::BTreeSet;
 /// A counterpart with more ancestors is not used, so that the clone's own layers still fit on top.
 const DEPTH_MAX: u32 = FLATTEN_DEPTH / 2;
 
-/// How the copy of a clone's layer begins.
+/// What the target starts from when a move begins to copy the layer of a clone.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Foundation {
     /// The snapshot in the new pool that the target starts as a clone of.
@@ -42,8 +42,8 @@ pub(crate) fn snapshot_at(
     Ok(Some((id, tx.expect(&id)?)))
 }
 
-/// Like [`snapshot_at`], but not if the snapshot may have unreadable ranges. Those would fail the
-/// move even of a clone that has overwritten them.
+/// Like [`snapshot_at`], but returns `None` if the snapshot may have unreadable ranges. Copying
+/// such a template would fail the move, even for a clone that has overwritten those ranges.
 fn intact_snapshot_at(tx: &Tx<'_>, at: ParentRef) -> Step<Option<SnapshotRow>> {
     let Some((_, snapshot)) = snapshot_at(tx, at)? else { return Ok(None) };
     let layer: LayerRow = tx.expect(&at.layer)?;
@@ -59,7 +59,8 @@ pub fn foundation(
     size_bytes: u64,
     pool: PoolId,
 ) -> Step<Foundation> {
-    // A layer must not be smaller than its parent, whose end would reappear when the volume grows.
+    // A layer must not be smaller than its parent. Otherwise the parent's data beyond the layer's
+    // end would reappear when the volume grows.
     let fits = |snapshot: &SnapshotRow| snapshot.size_bytes <= size_bytes;
     let Some(original) = intact_snapshot_at(tx, template)?.filter(fits) else {
         return Ok(Foundation::default());
@@ -72,8 +73,8 @@ pub fn foundation(
     })
 }
 
-/// The counterpart of `snapshot`, or else that of the newest snapshot that it descends from. Also
-/// returns whose counterpart it is.
+/// Finds the counterpart of `snapshot` in `pool`, or else that of its nearest ancestor that has
+/// one. Returns the position of the original, and the counterpart.
 fn nearest_counterpart(
     tx: &Tx<'_>,
     snapshot: &SnapshotRow,
@@ -108,7 +109,8 @@ pub fn clones_of(tx: &Tx<'_>, layer: LayerId) -> Step<BTreeSet<VolumeId>> {
     Ok(clones)
 }
 
-/// Counts the whole layer, because each clone of a live volume has a hidden snapshot of its own.
+/// Whether more than one volume was cloned from `layer`. This covers all snapshots of the layer,
+/// because each clone of a live volume has a hidden snapshot of its own.
 fn has_several_clones(tx: &Tx<'_>, layer: LayerId) -> Step<bool> {
     Ok(clones_of(tx, layer)?.len() > 1)
 }
@@ -132,8 +134,8 @@ fn prune(tx: &mut Tx<'_>, layer: LayerId) -> Step<()> {
 
 /// Makes the target's snapshot `copy`, which is alone on its layer, the counterpart of `original`.
 ///
-/// The copy goes to a purged volume with the template's name and key. So it is not part of the
-/// clone that happened to move first, and it is deleted with its last clone.
+/// The copy is transferred to a new purged volume with the template's name and key, so that it does
+/// not belong to whichever clone moved first. It is deleted together with its last clone.
 pub(super) fn publish(
     tx: &mut Tx<'_>,
     original: &SnapshotRow,

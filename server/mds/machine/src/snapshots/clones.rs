@@ -42,7 +42,9 @@ pub fn clone_volume(
     info::volume_now(tx, volume)
 }
 
-/// Rolls all these volumes back. Fails with the first refusal of [`rollback`].
+/// Rolls back several volumes atomically. For each part with `keep_ms`, first tries to save the
+/// current content in the trash, so that the rollback can be undone. Fails with the first refusal
+/// of [`rollback`].
 pub(crate) fn rollback_all(tx: &mut Tx<'_>, parts: &[RollbackPart], now_unix_ms: u64) -> Step {
     let mut done = vec![];
     for RollbackPart { path, snapshot, ends, keep_ms } in parts {
@@ -56,9 +58,12 @@ pub(crate) fn rollback_all(tx: &mut Tx<'_>, parts: &[RollbackPart], now_unix_ms:
     Ok(CommandOutcome::RolledBack(done))
 }
 
-/// Rolls a volume back to one of its snapshots. Refuses readers of the old head and frees its
-/// unreachable data. `ends` names the attach that the caller agreed to end. Fails with `NotFound`,
-/// `Attached` or `Limit`, or with `Unavailable` while the snapshot is not ready.
+/// Rolls a volume back to one of its snapshots. Clients can no longer read the old head, and its
+/// data is freed unless a snapshot needs it.
+///
+/// An attached volume is refused unless `ends` is the epoch of that attach, which the rollback then
+/// ends. Fails with `NotFound`, `Attached` or `Limit`, or with `Unavailable` while the snapshot is
+/// not ready.
 pub fn rollback(tx: &mut Tx<'_>, path: &str, name: &str, ends: Option<AttachEpoch>) -> Step<()> {
     let (volume_id, mut volume) = namespace::volume(tx, path)?;
     let (_, snapshot) = snapshots::named(tx, volume_id, path, name)?;
@@ -72,7 +77,8 @@ pub fn rollback(tx: &mut Tx<'_>, path: &str, name: &str, ends: Option<AttachEpoc
     leave_head(tx, old, has_writer)
 }
 
-/// Has every copyset refuse the clients of a former head, and frees what no snapshot needs of it.
+/// Retires a former head layer: orders its copysets to reject the layer's clients, and frees the
+/// data that no snapshot needs. `has_writer` must be true if a client may still send writes to it.
 pub(crate) fn leave_head(tx: &mut Tx<'_>, old: LayerId, has_writer: bool) -> Step<()> {
     if has_writer {
         gc::fence_head(tx, old)?;
@@ -108,8 +114,9 @@ pub fn rebase_head(
 pub struct RollbackPart {
     pub path: String,
     pub snapshot: String,
-    /// The attach that the caller agreed to end.
+    /// The epoch of the attach that the rollback may end. Any other attach makes the rollback fail.
     pub ends: Option<AttachEpoch>,
-    /// For how long the trash keeps the volume's former content, if at all.
+    /// How long the trash keeps the volume's former content, in milliseconds. With `None`, the
+    /// writes since the last snapshot cannot be recovered.
     pub keep_ms: Option<u64>,
 }

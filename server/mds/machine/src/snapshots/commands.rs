@@ -22,7 +22,7 @@ use ogee_common::name::{Labels, TASK_SNAPSHOT, is_temporary_snapshot};
 
 pub struct NewSnapshot<'a> {
     pub volume: VolumeId,
-    /// `None`: hidden.
+    /// The snapshot's name, or `None` for a hidden snapshot with a generated name.
     pub name: Option<&'a str>,
     pub expected: ExpectedHead,
     pub consistency: Consistency,
@@ -50,8 +50,9 @@ pub fn create(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step {
     finish(tx, id, &row)
 }
 
-/// Checks that the snapshot can be made, gives it its name and raises the layer's seq. Seals the
-/// layer if a client may still send writes with the snapshot's seq.
+/// Checks that the snapshot can be created, records its name and raises the layer's seq. Seals the
+/// layer if a client may still send writes with the snapshot's seq. The caller must store the
+/// returned snapshot row and layer row.
 ///
 /// # Errors
 /// As [`create`].
@@ -64,8 +65,8 @@ pub fn begin(tx: &mut Tx<'_>, new: &NewSnapshot<'_>) -> Step<PendingSnapshot> {
     begin_on(tx, &NewSnapshot { now_unix_ms, ..*new }, sync.as_ref().map(|(_, row)| row))
 }
 
-/// Like [`begin`]. With `content`, the snapshot is not of the head, but of a new, empty layer on
-/// that snapshot.
+/// Like [`begin`], but if `content` is given, the new snapshot has the data of that snapshot
+/// instead of the head's. It is then taken of a new, empty layer whose parent is `content`.
 pub(crate) fn begin_on(
     tx: &mut Tx<'_>,
     new: &NewSnapshot<'_>,
@@ -95,7 +96,7 @@ pub(crate) fn begin_on(
     if let Some(content) = content {
         layer = LayerRow { head: false, ..snapshots::layer_on(tx, new.volume, content)? };
         tx.put(&id, &SyncAliasRow(content.as_parent()));
-        // The volume's row is not written again.
+        // This changes only our copy of the volume's row, so the volume keeps its real head.
         volume.layer = LayerId(tx.next_id(Counter::Layer)?);
         volume.size_bytes = content.size_bytes;
         tx.put(&volume.layer, &layer);
@@ -129,7 +130,9 @@ pub(crate) fn begin_on(
     if new.consistency == Consistency::Bypassed || layer.unclean || layer.seals > 0 {
         gc::seal_layer(tx, &mut layer, id, &mut row)?;
     } else if layer.head && access::of(tx, new.volume)?.writer.is_some() {
-        // A ticket for this seq is about. No honest client uses it again, so nobody waits for this.
+        // A write ticket for the snapshot's seq has been issued, so seal the layer to prevent its
+        // misuse. A well-behaved client never writes with that seq again, so the snapshot does not
+        // wait for the seal.
         gc::order(tx, volume.layer, TaskKind::Seal(layer.seq), TaskEffect::None)?;
     }
     Ok(PendingSnapshot { id, row, layer })
@@ -149,8 +152,8 @@ pub(crate) fn end_confirming(tx: &mut Tx<'_>, layer: LayerId) -> Step<LayerRow> 
     Ok(row)
 }
 
-/// Marks a snapshot ready because the quiesce lasted. Idempotent; a no-op for group members. Fails
-/// with `NotFound`.
+/// Marks a snapshot as ready, after the leader has verified that the client stayed quiesced until
+/// the commit. Idempotent. Does nothing to a member of an unconfirmed group. Fails with `NotFound`.
 pub fn confirm(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     let mut row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     if row.state == SnapshotState::Confirming && snapshots::group_in_progress(tx, id)?.is_none() {
@@ -160,8 +163,8 @@ pub fn confirm(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     finish(tx, id, &row)
 }
 
-/// Seals the layer because the quiesce may have broken. Idempotent; a no-op for group members.
-/// Fails with `NotFound`.
+/// Seals the layer of an unconfirmed snapshot, because the client may have resumed writing before
+/// the commit. Idempotent. Does nothing to a member of an unconfirmed group. Fails with `NotFound`.
 pub fn seal(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     let mut row: SnapshotRow = tx.get(&id)?.ok_or(CommandRefusal::SnapshotGone)?;
     if row.state == SnapshotState::Confirming && snapshots::group_in_progress(tx, id)?.is_none() {
@@ -186,7 +189,8 @@ pub fn clone_parents(tx: &Tx<'_>, id: VolumeSnapshotId) -> Step<Vec<SnapshotInfo
     Ok(parents)
 }
 
-/// Deletes a snapshot. Fails with `NotFound`.
+/// Deletes a snapshot. If a clone, a rollback, a mirror or a pool move still needs its data, the
+/// snapshot is only hidden. Fails with `NotFound`.
 pub fn delete(tx: &mut Tx<'_>, path: &str, name: &str) -> Step {
     let (id, row) = snapshots::find(tx, path, name)?;
     if snapshots::is_unused(tx, id, &SnapshotRow { hidden: true, ..row.clone() })? {
@@ -197,7 +201,8 @@ pub fn delete(tx: &mut Tx<'_>, path: &str, name: &str) -> Step {
     Ok(CommandOutcome::Done)
 }
 
-/// Hides a snapshot that is still needed and frees its name.
+/// Hides a visible snapshot without freeing its data. The snapshot is renamed, so that its name can
+/// be reused, and is no longer shared.
 pub fn hide(tx: &mut Tx<'_>, id: VolumeSnapshotId, mut row: SnapshotRow) -> Step<()> {
     let mut volume: VolumeRow = tx.expect(&row.volume)?;
     volume.snapshots -= 1;
@@ -221,7 +226,8 @@ pub(crate) fn reap(tx: &mut Tx<'_>, id: VolumeSnapshotId) -> Step {
     Ok(CommandOutcome::Done)
 }
 
-/// Deletes a former head if all its snapshots are unused.
+/// Deletes the snapshots of a former head layer, and with them the layer, if all of them are
+/// unused. Otherwise changes nothing.
 pub(crate) fn remove_all_if_unused(tx: &mut Tx<'_>, layer: LayerId) -> Step<()> {
     let mut all = vec![];
     for (_, LayerSnapshotRow(id)) in tx.under::<LayerSnapshotRow>(&layer)? {

@@ -138,7 +138,7 @@ pub fn drop_group(tx: &mut Tx<'_>, group: SnapshotGroupId) -> Step {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupPart {
     pub volume: VolumeId,
-    /// Empty: hidden.
+    /// The snapshot's name, or an empty string for a hidden snapshot.
     pub name: String,
     pub expected: ExpectedHead,
     pub consistency: Consistency,

@@ -37,15 +37,17 @@ use ogee_common::id::{LayerId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnaps
 use ogee_common::limits::ANCESTRY_DEPTH_MAX;
 use ogee_common::name::parse_id;
 
-/// Begins the name of a snapshot that was taken only to clone a live volume.
+/// The name prefix of a hidden snapshot, such as one that was taken only to clone a live volume.
 pub(crate) const FOR_CLONE: &str = ".clone-";
 
-/// Whether nothing keeps a snapshot: neither its volume, nor a clone, nor a pool move.
+/// Whether a snapshot can be removed, because neither its volume, nor a clone, nor a pool move
+/// needs it.
 pub(crate) fn is_unused(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<bool> {
     Ok(row.clones == 0 && !is_needed_by_volume(tx, id, row)? && !tx.has::<MovePinRow>(&id)?)
 }
 
-/// Whether a snapshot would stay without its clones.
+/// Whether a snapshot must be kept for the sake of its own volume: it is visible, is the parent of
+/// a layer that a rollback created, is in the trash, or is pinned by a mirror.
 pub(crate) fn is_needed_by_volume(
     tx: &Tx<'_>,
     id: VolumeSnapshotId,
@@ -57,7 +59,8 @@ pub(crate) fn is_needed_by_volume(
         || mirrors::is_pinned(tx, row.volume, id)?)
 }
 
-/// The visible snapshot with a name or an `id:N`. Fails with `NotFound`.
+/// Looks up a visible snapshot of `volume` by its name or by `id:N`. `path` is used only in the
+/// error. Fails with `NotFound`.
 pub fn named(
     tx: &Tx<'_>,
     volume: VolumeId,
@@ -79,8 +82,9 @@ pub fn find(tx: &Tx<'_>, path: &str, name: &str) -> Step<(VolumeSnapshotId, Snap
     named(tx, namespace::volume_even_if_deleted(tx, path)?.0, path, name)
 }
 
-/// Like [`named`], but also finds a hidden parent of clones, by its own name. Backups read those.
-/// By its id it finds one that a pool move or a mirror needs.
+/// Like [`named`], but also finds the hidden snapshots that workers must read. A parent of clones,
+/// which backups read, is found by its hidden name. A snapshot that a pool move or a mirror needs
+/// is found by its id.
 pub fn readable(
     tx: &Tx<'_>,
     volume: VolumeId,
@@ -105,7 +109,8 @@ pub fn readable(
     named(tx, volume, path, name)
 }
 
-/// The seqs of the snapshots before `seq` (0 if none) and after it.
+/// Returns the seqs of the layer's nearest snapshots before `seq` (0 if there is none) and after
+/// it.
 pub(crate) fn neighbours(
     tx: &Tx<'_>,
     id: LayerId,

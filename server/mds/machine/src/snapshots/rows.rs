@@ -76,14 +76,15 @@ pub struct SnapshotNameRow(pub VolumeSnapshotId);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayerSnapshotRow(pub VolumeSnapshotId);
 
-/// A snapshot that the leader must settle: it is confirming, or hidden without a child.
+/// Marks a snapshot that the leader must finish or clean up, because it awaits confirmation, or is
+/// hidden and has no child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnsettledRow;
 
 /// A snapshot that the leader deletes once its backup has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TemporaryRow {
-    /// The task that makes the backup. Without one, a command renews the snapshot.
+    /// The backup's task. If there is none, the backup command must keep renewing the snapshot.
     pub task: Option<ServiceTaskId>,
 }
 

@@ -1,8 +1,11 @@
 //! The wrapped keys of encrypted volumes. See `docs/internals/encryption.md`.
 //!
-//! Invariants: a volume has one data key, or none, from its creation on. All layers and backups
-//! that it reads through have the same. Only a client that names this data key gets a grant. A
-//! wrong wrapping is as bad as a purge, so a former one stays for the volume's time in the trash.
+//! Invariants:
+//! - A volume's data key, or its lack of one, is fixed at creation. All layers and backups that the
+//!   volume reads through have the same data key.
+//! - Only a client that names this data key gets a grant.
+//! - Storing a wrongly wrapped key would lose the data as surely as a purge, so a rekey keeps the
+//!   former wrapped key for as long as the trash would keep the volume.
 
 use crate::mirrors::rows::KeptSyncRow;
 use crate::refusal::CommandRefusal;
@@ -15,12 +18,13 @@ use ogee_common::id::{VolumeId, VolumeSnapshotId};
 use ogee_proto::key::data_key_of;
 use ogee_proto::mds::WrappedKey;
 
-/// Former wrappings of one volume.
+/// The most former wrapped keys that a volume can keep. A rekey that would exceed this is refused.
 pub const FORMER_KEYS_MAX: usize = 8;
-/// Rows that one tick of the trash clock changes.
+/// The most rows of former keys that one tick of the trash clock changes.
 const EXPIRED_MAX: usize = 1024;
 
-/// The options of a volume, which may be deleted. A volume that is gone must not pass for plain.
+/// The options of a volume, which may be in the trash. Fails if the volume no longer exists,
+/// because the default options would make it look unencrypted.
 fn stored_options(tx: &Tx<'_>, id: VolumeId) -> Step<VolumeOptionsRow> {
     if !tx.has::<VolumeRow>(&id)? {
         return Err(CommandRefusal::VolumeGone.into());
@@ -49,8 +53,9 @@ pub fn former_keys(tx: &Tx<'_>, id: VolumeId) -> Step<Vec<WrappedKey>> {
     Ok(all.into_iter().map(|former| former.key).collect())
 }
 
-/// Stores another wrapping. Without `keep_ms` it forgets all former ones. Idempotent. Fails with
-/// `NotFound`, `NeedsKey` or `Limit`.
+/// Replaces a volume's wrapped key with another wrapping of the same data key. The old one is kept
+/// for `keep_ms` milliseconds. Without `keep_ms`, all former wrapped keys are deleted at once.
+/// Idempotent. Fails with `NotFound`, `NeedsKey` or `Limit`.
 pub(crate) fn rekey(tx: &mut Tx<'_>, id: VolumeId, key: &WrappedKey, keep_ms: Option<u64>) -> Step {
     let mut options = stored_options(tx, id)?;
     let old = options.key.replace(key.clone()).filter(|old| old.data_key == key.data_key);
@@ -58,7 +63,7 @@ pub(crate) fn rekey(tx: &mut Tx<'_>, id: VolumeId, key: &WrappedKey, keep_ms: Op
     let mut former = vec![];
     if let Some(keep_ms) = keep_ms {
         FormerKeysRow(former) = tx.get(&id)?.unwrap_or_default();
-        // The next tick may count time from before now.
+        // Add one tick, because the next tick of the trash clock may include time from before now.
         let until_ms = (volumes::trash_clock_ms(tx)? + TICK_MS_MAX).saturating_add(keep_ms);
         former.push(FormerKey { key: old, until_ms, last_sync: None });
         former.retain(|it| it.key != *key);

@@ -1,8 +1,9 @@
 //! What volumes and snapshots were restored from, and the disk ids that they have adopted. See
 //! `docs/internals/ownership.md`.
 //!
-//! Invariants: a disk id means at most one volume. It passes on only when that volume is purged,
-//! and only to a restored copy. No guest that ran before an adoption can resume after it.
+//! Invariants: a disk id refers to at most one volume. Another volume can adopt the id only after
+//! the first has been purged, and only if it is a restored copy. No guest that ran before an
+//! adoption can resume after it.
 
 use crate::tx::Tx;
 use crate::volumes::rows::{AdopterRow, OriginRow};

@@ -1,9 +1,11 @@
-//! Gives a volume the content of another one, for a restore in place. To its users this is a
-//! rollback: it keeps its id, snapshots, owner and hosts. See `docs/internals/restores.md`.
+//! Replaces a volume's content with that of another volume, for a restore in place. To users this
+//! looks like a rollback: the volume keeps its id, snapshots, owner and hosts. See
+//! `docs/internals/restores.md`.
 //!
-//! [`stage`] makes the source, usually as a clone of the volume. [`replace`] makes the source's
-//! only layer the volume's head, and the source ends. Invariants: all layers of a volume have one
-//! pool and one sector size. Whoever may hold a ticket for the source also reaches the volume.
+//! [`stage`] creates the source, usually as a clone of the volume. [`replace`] turns the source's
+//! only layer into the volume's head, and removes the source. Invariants: all layers of a volume
+//! have the same pool and sector size. Anyone who may hold a ticket for the source also has access
+//! to the volume.
 
 use crate::access::rows::VolumeAccessRow;
 use crate::access::{quotas, tenants};
@@ -34,11 +36,12 @@ use std::collections::BTreeSet;
 pub struct StagedContent {
     pub volume: VolumeId,
     pub path: String,
-    /// The snapshot that it is a clone of.
+    /// The snapshot to clone the new volume from, or `None` to start empty.
     pub base: Option<VolumeSnapshotId>,
-    /// Of the content. The new volume is at least as large as its base.
+    /// The size of the restored content. The new volume is larger if `base` is larger.
     pub size_bytes: u64,
-    /// Makes it lazy, with `placements` as for any lazy volume.
+    /// The backing backup, for a lazy restore. `placements` is then used as for any lazily restored
+    /// volume.
     pub backup: Option<BackupRow>,
     pub placements: Vec<Vec<CopysetId>>,
 }
@@ -47,15 +50,17 @@ pub struct StagedContent {
 pub struct Replacement {
     pub volume: VolumeId,
     pub source: VolumeId,
-    /// What the trash calls the new content.
+    /// How the trash entry of the former content refers to the content that replaced it.
     pub name: String,
-    /// At most the source's size. The source reads as zeros behind it.
+    /// The volume's new size, at most that of the source. Beyond this size, the source must read as
+    /// zeros.
     pub size_bytes: u64,
-    /// For how long the trash keeps the former content, if at all.
+    /// How long the trash keeps the former content, in milliseconds. `None` does not keep it.
     pub keep_ms: Option<u64>,
 }
 
-/// A volume that no guest uses. Fails with `NotFound` or `Attached`.
+/// Returns the row of a volume that is not attached, migrating or exported over NVMe. Fails with
+/// `NotFound` or `Attached`.
 pub fn unused(tx: &Tx<'_>, id: VolumeId) -> Step<VolumeRow> {
     let (_, volume) = VolumeSelector::Number(id).find(tx)?;
     attach::refuse_during_migration(&volume)?;
@@ -66,8 +71,9 @@ pub fn unused(tx: &Tx<'_>, id: VolumeId) -> Step<VolumeRow> {
     }
 }
 
-/// Whether restored content may lie on this layer. It would inherit lost copysets and a backing
-/// backup, and a chain that gets too long is flattened.
+/// Whether this layer is a suitable parent for restored content. It is not if it uses a lost
+/// copyset or a backing backup, which the content would inherit, or if the ancestry would become
+/// long enough to be flattened.
 pub fn is_fit_base(tx: &Tx<'_>, id: LayerId) -> Step<bool> {
     let layer: LayerRow = tx.expect(&id)?;
     if layers::depth(tx, &layer)? + 1 >= FLATTEN_DEPTH || volumes::backup_below(tx, id)?.is_some() {
@@ -93,8 +99,8 @@ pub fn parent_base(
     Ok((fits && is_fit_base(tx, parent.layer)?).then_some(id))
 }
 
-/// Fails as a clone or a creation does, with `Attached`, or with `Limit` if the volume may not grow
-/// to the content's size.
+/// Creates the volume that a restore fills. Fails as a clone or a creation does, with `Attached`,
+/// or with `Limit` if the volume may not grow to the content's size.
 pub(crate) fn stage(tx: &mut Tx<'_>, wanted: &StagedContent, now_unix_ms: u64) -> Step {
     let volume = unused(tx, wanted.volume)?;
     let sector_bytes = options::of(tx, wanted.volume)?.sector_bytes;
@@ -126,7 +132,8 @@ pub(crate) fn stage(tx: &mut Tx<'_>, wanted: &StagedContent, now_unix_ms: u64) -
     info::volume_now(tx, id)
 }
 
-/// For callers who may not purge. A source ends without the trash, and so does its wrapped key.
+/// Fails unless `source` is a staging volume. This check applies to callers who may not purge,
+/// because a replacement removes the source and its wrapped key without using the trash.
 pub(crate) fn require_staged(tx: &Tx<'_>, source: VolumeId) -> Step<()> {
     let (_, row) = VolumeSelector::Number(source).find(tx)?;
     if is_staging(&row.name) {
@@ -136,8 +143,8 @@ pub(crate) fn require_staged(tx: &Tx<'_>, source: VolumeId) -> Step<()> {
     Err(CommandRefusal::UnfitContent { path, why: "is not from a restore".to_owned() }.into())
 }
 
-/// Fails with `NotFound`, `Attached` or `Limit`, or with `InvalidArgument` if the source does not
-/// fit.
+/// Makes the source's layer the head of the volume, and removes the source. Fails with `NotFound`,
+/// `Attached` or `Limit`, or with `InvalidArgument` if the source is unsuitable.
 pub(crate) fn replace(tx: &mut Tx<'_>, wanted: &Replacement, now_unix_ms: u64) -> Step {
     let id = wanted.volume;
     let mut volume = unused(tx, id)?;
@@ -146,7 +153,8 @@ pub(crate) fn replace(tx: &mut Tx<'_>, wanted: &Replacement, now_unix_ms: u64) -
     check_source(tx, wanted, &volume, &source)?;
     let keep = |ms| trash::keep_head(tx, &id_text(id.0), &wanted.name, now_unix_ms, ms);
     let undo = wanted.keep_ms.map(keep).transpose()?.flatten();
-    // A tenant can reach the limit by its policies, and then have a task restore in place.
+    // Refuse if a tenant's former content could not be kept. Otherwise the tenant could bypass the
+    // trash by reaching the snapshot limit with its policies and then restoring in place.
     if wanted.keep_ms.is_some() && undo.is_none() && tenants::of(tx, &volume)?.is_some() {
         return Err(CommandRefusal::TooManySnapshots.into());
     }

@@ -11,16 +11,17 @@ use ogee_proto::mds;
 use ogee_proto::mds::WrappedKey;
 use serde::{Deserialize, Serialize};
 
-/// Oldest first, and never empty.
+/// A volume's wrapped keys from before its rekeys, oldest first. The list is never empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerKeysRow(pub Vec<FormerKey>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerKey {
     pub key: WrappedKey,
-    /// By the trash clock.
+    /// The key is kept at least until this time on the trash clock.
     pub until_ms: u64,
-    /// It also stays while the volume keeps a mirror's sync up to this snapshot.
+    /// The key is also kept while the volume retains a mirror sync with this snapshot id or a lower
+    /// one.
     pub last_sync: Option<VolumeSnapshotId>,
 }
 
@@ -30,8 +31,9 @@ pub struct OriginRow {
     pub adopted: Option<DiskId>,
 }
 
-/// What has adopted the disk id in the key. The row outlives that, so that the id then means a
-/// deleted disk, and not one of another cluster.
+/// The volume or snapshot that has adopted the disk id in the row's key. The row outlives the
+/// adopter, so that the id is then recognised as a deleted disk instead of a disk of another
+/// cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdopterRow {
     pub volume: VolumeId,
@@ -56,14 +58,14 @@ pub struct DirectoryRow {
 pub struct VolumeRow {
     pub directory: DirectoryId,
     pub name: String,
-    /// Whole sectors.
+    /// The size, which is a multiple of the logical sector size.
     pub size_bytes: u64,
     pub pool: PoolId,
     /// The head layer.
     pub layer: LayerId,
     pub created_unix_ms: u64,
-    /// Its first layer, which may be gone. Only a restore in place gives another one a parent in
-    /// another volume.
+    /// The volume's first layer, which may have been deleted. Later layers have a parent in another
+    /// volume only after a restore in place.
     pub first_layer: LayerId,
     pub labels: Labels,
     /// Snapshots with a visible name.
@@ -72,7 +74,8 @@ pub struct VolumeRow {
     pub epoch: AttachEpoch,
     /// The epoch since which only one guest has written. Resumes and migrations keep it.
     pub boot: AttachEpoch,
-    /// How often that guest had migrated at its last attach. A copy with fewer was left behind.
+    /// How often that guest had migrated at its last attach. A copy of the guest with a lower count
+    /// is stale.
     pub migrations: u64,
     /// The current attach for writing.
     pub attached: Option<AttachRow>,
@@ -93,7 +96,8 @@ impl VolumeRow {
         self.migration.as_ref().filter(|record| record.holder == holder)
     }
 
-    /// Uses up an epoch, so that no earlier guest can migrate or be restored.
+    /// Raises the attach and boot epochs and cancels any migration, so that no earlier guest can
+    /// migrate or resume from a saved state.
     pub fn outdate_guests(&mut self) {
         self.epoch = AttachEpoch(self.epoch.0 + 1);
         self.boot = self.epoch;
@@ -133,11 +137,13 @@ pub struct BackupRow {
     /// Bytes that the backup covers, from the start of the volume.
     pub size_bytes: u64,
     pub block_bytes: u32,
-    /// Clients read the repository as it was then, by its server's clock.
+    /// If set, clients read the repository as it was at this time, by the clock of the repository's
+    /// server.
     pub as_of_unix_ms: Option<u64>,
 }
 
-/// The trash clock: milliseconds that leaders have measured while the trash held something.
+/// The trash clock, in milliseconds. It advances only by the time that MDS leaders have measured
+/// while the trash was not empty or a volume had a former wrapped key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrashClockRow(pub u64);
 

@@ -1,7 +1,7 @@
 //! The state of each replica and copyset, and which replicas should lead.
 //!
-//! Invariant: a replica counts only on evidence from its Raft group. That its chunkserver reaches
-//! the MDS is neither needed nor enough.
+//! Invariant: a replica's state is judged only by evidence from its Raft group. A connection from
+//! its chunkserver to the MDS is neither necessary nor sufficient.
 
 use super::{
     ClientFacts, CopysetFacts, DiskFacts, HealthFacts, Presence, ReplicaFacts, SILENCE_MAX,

@@ -1,4 +1,4 @@
-//! Hosts: which daemons stop together.
+//! Groups daemons by host, because the daemons of one host stop together.
 //!
 //! A host is the chunkservers with one host name, and the MDS nodes at their IP addresses.
 

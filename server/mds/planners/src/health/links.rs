@@ -1,9 +1,10 @@
 //! Finds the part to blame for broken and lossy links, and the leaders that should avoid them.
 //!
-//! Many processes complain about one bad cable. Each complaint goes to that end of its link which
-//! has trouble with more others, and each such end makes one problem.
+//! One bad cable causes complaints from many processes. Each complaint is attributed to whichever
+//! end of the link has trouble with more peers, and each such end is reported as one problem.
 //!
-//! Invariant: only daemons move leaders, and only for a loss that no full queue explains.
+//! Invariant: only reports from daemons cause leadership transfers, and only for packet loss that a
+//! full queue does not explain.
 
 use super::problems::{DaemonsByAddr, listed};
 use super::{CopysetFacts, DaemonFacts, DiskFacts, HealthFacts, MdsFacts, Problem, ProblemKind};

@@ -1,6 +1,6 @@
 //! What operators must know about pools of two replicas, which fail over through the MDS.
 //!
-//! Invariant: such a pool is healthy only if any one host may die.
+//! Invariant: such a pool counts as healthy only if it can tolerate the failure of any one host.
 
 use super::problems::listed;
 use super::{

@@ -1,9 +1,9 @@
 //! Whether daemons may be stopped for a while.
 //!
-//! Invariant: the answer is yes only if each Raft group that the stop touches keeps a majority that
-//! is steady, current and connected, and that every client can reach. Guests that wait already, or
-//! whose state is unknown, make it no. So a script that restarts one host after the other waits
-//! long enough. One of two replicas may stop if the MDS will be there to fail over to the other.
+//! Invariant: a stop is allowed only if each affected Raft group keeps a majority that is stable,
+//! current, connected and reachable by every client. It is refused while guests are already waiting
+//! or their state is unknown, so that a script for a rolling restart waits long enough between
+//! hosts. One of two replicas may stop if the MDS remains available to fail over to the other.
 //!
 //! Each objection belongs to one [`StopCheck`], so that an operator can override it and keep the
 //! rest.

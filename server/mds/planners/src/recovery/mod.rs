@@ -1,4 +1,4 @@
-//! Plans the way back after a loss that replication does not cover.
+//! Plans the recovery from losses that replication does not cover.
 //!
 //! - [`metadata`]: the MDS has lost its rows, or they are older than the cluster.
 //! - [`salvage`], [`survivor`]: copysets have lost their majority.

@@ -1,7 +1,8 @@
-//! The moves between pools that were open when a copy of the metadata was made.
+//! Recovers the pool moves that were in progress when the copy of the metadata was taken.
 //!
-//! Invariant: such a move never continues, and its target is never deleted on a guess. The move may
-//! have ended since, and a guest may have written there.
+//! Invariant: such a move never continues, and its target is never deleted while its state is in
+//! doubt, because the switch may have happened since and a guest may have written to the new
+//! layers.
 
 use super::metadata::{Layers, RecoveryFindings, give_path, path};
 use ogee_mds_machine::Step;

@@ -1,5 +1,6 @@
-//! Plans a salvage from the rows: which copysets go back in time when chunkservers are lost, which
-//! volumes that hits, and what work each survivor must repeat (`docs/internals/salvage.md`).
+//! Plans a salvage from the metadata: which copysets may lose writes when chunkservers are lost,
+//! which volumes are affected, and which layer tasks each survivor must repeat. See
+//! `docs/internals/salvage.md`.
 
 use super::survivor::{self, CopysetFate, ReplicaState};
 use ogee_common::id::{ChunkserverId, CopysetId, LayerId, ReplicaId, SegmentIndex, VolumeId};
@@ -24,10 +25,11 @@ use ogee_proto::mds::{self, layer_task::Kind};
 use std::collections::{BTreeSet, HashMap};
 
 const PAGE_VOLUMES: usize = 1024;
-/// A layer has up to one task for each of its snapshots, and a page must fit into a message.
+/// Layers in one reply. This is small because a layer can have a task for each of its snapshots,
+/// and the reply must fit into one message.
 const PAGE_LAYERS: usize = 32;
 
-/// What the loss of some chunkservers means.
+/// The consequences of declaring some chunkservers lost.
 #[derive(Default)]
 pub struct LossPlan {
     pub dead: Vec<DeadCopyset>,
@@ -70,7 +72,8 @@ pub fn plan_loss(
         }
         let chosen = tx.get::<SalvageRow>(&copyset)?.and_then(|row| row.survivor);
         let state = |r: &ReplicaRow| {
-            // A survivor reports no log while it takes its new id.
+            // An already chosen survivor reports no log while it switches to its new replica id,
+            // but it is not dead.
             let may_return = !reports.logs.contains_key(&r.chunkserver)
                 || chosen.is_some_and(|s| s.new.replica == r.replica && is_well(&s));
             match log_of(r) {
@@ -97,7 +100,8 @@ pub fn plan_loss(
             }
         };
         let member = row.replicas.iter().find(|r| Some(r.replica) == survivor);
-        // The log of a stale replica still names two voters.
+        // After a failover, the stale replica's log still lists two voters. It would seem to be in
+        // every majority, although it lacks the sole replica's writes.
         let may_be_stale = tx.get::<FailoverRow>(&copyset)?.is_some_and(|row| row.sole != survivor);
         let may_lose_writes =
             may_be_stale || !member.and_then(log_of).is_some_and(survivor::is_in_every_majority);
@@ -107,7 +111,7 @@ pub fn plan_loss(
     Ok(plan)
 }
 
-/// The salvages among a chunkserver's copysets.
+/// The orders for the salvages in progress among the copysets that a chunkserver hosts.
 pub fn orders(tx: &Tx<'_>, hosted: &[(CopysetId, CopysetRow)]) -> Step<Vec<mds::Salvage>> {
     let mut orders = vec![];
     for (copyset, row) in tx.all::<SalvageRow>()? {
@@ -119,7 +123,8 @@ pub fn orders(tx: &Tx<'_>, hosted: &[(CopysetId, CopysetRow)]) -> Step<Vec<mds::
     Ok(orders)
 }
 
-/// One page of the volumes that `dead` hits, and that earlier calls for these chunkservers hit.
+/// Returns one page of the volumes that lose data through `dead`, or that did so when these
+/// chunkservers were declared lost earlier. The page starts after the volume `after`.
 pub fn report(
     tx: &Tx<'_>,
     named: &BTreeSet<ChunkserverId>,
@@ -174,7 +179,8 @@ pub fn report(
     Ok(reply)
 }
 
-/// One page of the work that brings a copyset from any earlier state to that of the metadata.
+/// Returns one page of the layer tasks that bring a copyset from any earlier state up to date with
+/// the metadata. The page starts after the layer `after`.
 pub fn tasks(tx: &Tx<'_>, copyset: CopysetId, after: LayerId) -> Step<mds::SalvageTasks> {
     let page = tx.scan::<LayerRow>(&(), Some(&after), PAGE_LAYERS)?;
     let next_after_layer = page.get(PAGE_LAYERS - 1).map_or(0, |(id, _)| id.0);
@@ -199,7 +205,8 @@ pub fn tasks(tx: &Tx<'_>, copyset: CopysetId, after: LayerId) -> Step<mds::Salva
     Ok(reply)
 }
 
-/// What the copyset must have of a layer's restore or import, if it may have lost some of that.
+/// Describes the data that a restore or import wrote to this layer and copyset, if the copyset may
+/// have lost some of it.
 fn filled(
     tx: &Tx<'_>,
     copyset: CopysetId,
@@ -207,7 +214,8 @@ fn filled(
     layer: &LayerRow,
 ) -> Step<Option<mds::FilledLayer>> {
     let is_in_doubt = |row: &FilledRow| row.went_back && row.copysets.contains(&copyset);
-    // A layer gets its own row only when all copysets have flattened it. This one may be done.
+    // A flattened layer gets its own `FilledRow` only when all copysets have finished. If this
+    // copyset has finished already, use the nearest row in the ancestry.
     let row = match tx.get::<FlattenRow>(&id)? {
         Some(row) if !tx.has::<TaskTodoRow>(&(copyset, row.task))? => filled::nearest(tx, id)?,
         _ => tx.get(&id)?,

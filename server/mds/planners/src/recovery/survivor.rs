@@ -1,7 +1,8 @@
 //! Decides what becomes of a copyset when chunkservers are declared lost. Pure.
 //!
-//! Invariants: a group that can still elect a leader is left alone, because it has lost nothing. No
-//! survivor is chosen while a better one may be on a chunkserver that is merely down.
+//! Invariants: a copyset that can still elect a leader is left alone, because it has lost no
+//! committed entry. No survivor is chosen while a more recent replica may exist on a chunkserver
+//! that is down but not declared lost.
 
 use crate::health::{self, HealthFacts};
 use ogee_common::id::{ChunkserverId, ReplicaId};
@@ -19,7 +20,7 @@ pub enum ReplicaState {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CopysetFate {
-    /// A normal rebuild will do.
+    /// The copyset has lost no data, and needs only a normal rebuild.
     KeepsMajority,
     /// This chunkserver must come back or be declared lost first.
     DependsOn(ChunkserverId),
@@ -27,8 +28,9 @@ pub enum CopysetFate {
     Lost,
 }
 
-/// The first `members` of `replicas` are the members that the MDS knows. During a move, the group
-/// itself may be further. `is_cut_down` means that an earlier survivor has failed.
+/// Decides how a copyset continues. The first `members` entries of `replicas` are the members that
+/// the metadata lists; during a move, the Raft group may already have a newer membership.
+/// `is_cut_down` means that the survivor of an earlier salvage has failed.
 pub(crate) fn fate(replicas: &[ReplicaState], members: usize, is_cut_down: bool) -> CopysetFate {
     let mut logs = vec![];
     let mut absent = None;
@@ -57,13 +59,14 @@ pub(crate) fn fate(replicas: &[ReplicaState], members: usize, is_cut_down: bool)
     }
 }
 
-/// Whether its group could commit nothing without this replica, not even a change of members.
+/// Whether this replica is part of every majority of its group, so that it has every committed
+/// entry, including membership changes.
 pub(crate) fn is_in_every_majority(log: &ReplicaLog) -> bool {
     let [set] = &log.voters[..] else { return false };
     set.replicas.len() <= 2 && set.replicas.contains(&log.replica)
 }
 
-/// The chunkservers that work in some Raft group, whether they reach the MDS or not.
+/// The chunkservers with a current replica in some Raft group, even if they cannot reach the MDS.
 pub fn serving(facts: &HealthFacts) -> BTreeSet<ChunkserverId> {
     let copysets = facts.copysets.iter().zip(facts.copyset_health());
     let replicas = copysets.flat_map(|(copyset, found)| copyset.members.iter().zip(found.replicas));
