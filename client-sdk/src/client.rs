@@ -28,7 +28,8 @@ pub(crate) struct Shared {
     /// Started by the first `open`.
     io: Mutex<Option<RuntimeThread>>,
     pub(crate) cluster: Cluster,
-    /// The volumes that are open for writing. The MDS would let a client fence its own attach.
+    /// The volumes that are open for writing. We track them because the MDS would let a client
+    /// fence its own attach.
     pub(crate) writing: Mutex<HashSet<u64>>,
     process: u32,
 }
@@ -42,7 +43,8 @@ pub struct Client(pub(crate) Arc<Shared>, pub(crate) Arc<Keyring>);
 
 impl Drop for Client {
     fn drop(&mut self) {
-        // The threads do not exist in a child, and the sockets belong to the parent.
+        // After a fork, leak the state: the threads do not exist in the child, and the sockets
+        // belong to the parent.
         if self.check_process().is_err() {
             std::mem::forget(Arc::clone(&self.0));
         }
@@ -51,7 +53,7 @@ impl Drop for Client {
 
 #[ogee_sdk_macros::calls("volumes")]
 impl Client {
-    /// Finds the cluster and waits for its answer.
+    /// Locates the cluster and waits until its metadata service (MDS) responds.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidArgument`] if nothing names a cluster, or the certificates are unusable.
@@ -111,8 +113,9 @@ impl Client {
         Volume::open(self, what.into().either()?, access).await
     }
 
-    /// Creates a volume that reads as zeros, and the folders of its path. It takes space only as
-    /// it is written. Its size is in whole sectors, up to 64 TiB.
+    /// Creates a volume that reads as zeros, and any missing folders in its path. It is thinly
+    /// provisioned, so it takes space only as it is written. The size must be a multiple of the
+    /// sector size, up to 64 TiB.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::NeedsKey`].
@@ -165,9 +168,9 @@ impl Client {
         })
     }
 
-    /// Creates a volume with the content of a snapshot, or with that of a volume at this moment.
-    /// It copies nothing, except to [another pool](CloneOptions::pool). The source may be deleted
-    /// later.
+    /// Creates a volume with the content of a snapshot, or with the current content of a volume. No
+    /// data is copied unless the clone is in [another pool](CloneOptions::pool). The source may be
+    /// deleted later.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::Limit`] for a very long chain of clones.
@@ -189,7 +192,8 @@ impl Client {
     ) -> BoxFuture<'a, Result<VolumeInfo>> {
         Box::pin(async move {
             let parsed = source.either()?;
-            // A clone that has moved to another pool has no parent to be recognised by.
+            // Record the source in a label, because a clone that has moved to another pool has no
+            // parent by which a repeated call could recognise it.
             let mut origin = Labels::new();
             if options.exist_ok && !options.pool.is_empty() {
                 let disk_id = match parsed.snapshot {
@@ -253,8 +257,8 @@ impl Client {
             .map(VolumeInfo::of)
     }
 
-    /// The volume or snapshot that a disk id means here; it may be deleted. Returns `None` for an
-    /// id of another cluster that nothing here has adopted.
+    /// Resolves a disk id to a volume or snapshot of this cluster, which may have been deleted.
+    /// Returns `None` if the id is from another cluster and no volume here has adopted it.
     #[call]
     pub async fn resolve_disk(&self, disk_id: &str) -> Result<Option<Selector>> {
         let request = m::GetNativeDiskRequest { disk: disk_id.to_owned() };
@@ -263,8 +267,8 @@ impl Client {
         Ok(found.parsed().map(|disk| disk.numbers().to_string().into()))
     }
 
-    /// Lists volumes. A long listing is not one moment: a volume that is renamed meanwhile may
-    /// appear twice or not at all. A filter by labels still reads every volume of the folder.
+    /// Lists volumes. A long listing is not atomic: a volume that is renamed meanwhile may appear
+    /// twice or not at all. Filtering by labels still scans every volume in the folder.
     #[call]
     pub async fn list_volumes(&self, #[call(flatten)] options: &ListOptions) -> Result<VolumePage> {
         self.list_volumes_boxed(options).await
@@ -306,9 +310,10 @@ impl Client {
         })
     }
 
-    /// Grows a volume to whole sectors. Its present size is no error, but a smaller one is an
-    /// [`ErrorKind::InvalidArgument`]. Its writer learns the size a moment later;
-    /// [`Volume::resize`] waits for that. Readers keep the size that they opened.
+    /// Grows a volume to `size_bytes`, a multiple of its sector size. Passing the current size is
+    /// allowed, but a smaller one is an [`ErrorKind::InvalidArgument`]. The volume's writer learns
+    /// the new size a moment later; [`Volume::resize`] waits for that. Readers keep the size that
+    /// the volume had when they opened it.
     #[call(post = "/v1/volumes/{volume}/resize")]
     pub async fn resize_volume(
         &self,
@@ -338,7 +343,7 @@ impl Client {
         self.mds()?.rename_volume(request).await.context(action).map(VolumeInfo::of)
     }
 
-    /// Changes rate limits. The volume's writer obeys at once.
+    /// Changes a volume's IO rate limits. They apply to its current writer at once.
     #[call(patch = "/v1/volumes/{volume}/limits")]
     pub async fn set_limits(
         &self,
@@ -351,7 +356,8 @@ impl Client {
         self.mds()?.set_volume_limits(request).await.context(action).map(VolumeInfo::of)
     }
 
-    /// Removes some labels of a volume or snapshot, and then sets some. The others stay.
+    /// Removes the labels in `remove` from a volume or snapshot, and then sets those in `set`.
+    /// Other labels are unchanged.
     ///
     /// # Errors
     /// [`ErrorKind::Limit`].
@@ -373,8 +379,9 @@ impl Client {
         self.mds()?.set_labels(request).await.context(action).map(drop)
     }
 
-    /// Starts to copy what a clone and its snapshots share with their source, while IO continues.
-    /// The work has ended when [`VolumeInfo::flatten_total`] is 0.
+    /// Starts copying the data that a clone and its snapshots share with their source, so that they
+    /// no longer depend on it. IO continues meanwhile. The flatten has ended when
+    /// [`VolumeInfo::flatten_total`] is 0.
     ///
     /// # Errors
     /// [`ErrorKind::Limit`] while many run; [`ErrorKind::InUse`] while it reads from a backup.
@@ -383,7 +390,7 @@ impl Client {
         self.flatten_or_cancel(volume.into().volume()?, false).await
     }
 
-    /// Stops a flatten, if one runs. The next one does not copy the same data again.
+    /// Stops a running flatten, if any. A later flatten does not copy the same data again.
     #[call(delete = "/v1/volumes/{volume}/flatten", status = 202)]
     pub async fn cancel_flatten(&self, volume: impl Into<Selector>) -> Result<VolumeInfo> {
         self.flatten_or_cancel(volume.into().volume()?, true).await
@@ -395,8 +402,9 @@ impl Client {
         self.mds()?.flatten_volume(request).await.context(action).map(VolumeInfo::of)
     }
 
-    /// Takes a volume from a writer that is gone, or with `force` from any. That writer can never
-    /// write again. Returns its description, or `None` if the volume had none.
+    /// Detaches a volume from a writer that has stopped responding, or with `force` from any
+    /// writer. That writer can never write again. Returns the writer's description, or `None` if
+    /// the volume was not attached.
     ///
     /// # Errors
     /// [`ErrorKind::Attached`] without `force`. [`ErrorKind::Unavailable`] also if some replicas
@@ -448,7 +456,7 @@ impl Client {
             }
             let snapshots = self.snapshots(&path).await?;
             snapshots.iter().try_for_each(SnapshotInfo::check_not_exported)?;
-            // The volume goes first, because only that step can still be refused.
+            // Delete the volume first, because that is the only step that can still be refused.
             let path = snapshots.first().map_or(path, |snapshot| id_text(snapshot.volume_id));
             let mut deleted = Deleted { until_unix_ms: 0, unfenced: false };
             if snapshots.iter().all(|snapshot| snapshot.deleted_volume.is_none()) {
@@ -485,8 +493,8 @@ impl Client {
         Ok(Deleted { until_unix_ms, unfenced })
     }
 
-    /// Takes a snapshot. It has every write that completed before this call, and none that begins
-    /// after it. The volume's writer may pause for some milliseconds.
+    /// Takes a snapshot. It contains every write that completed before this call, and none that
+    /// begins after the call returns. The volume's writer may pause for a few milliseconds.
     ///
     /// # Errors
     /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::Limit`] at 4,096 snapshots.
@@ -518,8 +526,8 @@ impl Client {
         }
     }
 
-    /// Takes snapshots of up to 64 volumes at one moment: all or none. Each is written
-    /// `volume@name`.
+    /// Takes snapshots of up to 64 volumes at one consistency point, atomically. Name each snapshot
+    /// as `volume@name`.
     ///
     /// # Errors
     /// As for one snapshot, and [`ErrorKind::InUse`] if several writers do not answer.
@@ -559,8 +567,8 @@ impl Client {
         Ok(reply.context(action)?.snapshots.into_iter().map(SnapshotInfo::of).collect())
     }
 
-    /// The first `limit` snapshots that have all these labels and an id above `after_id`. This
-    /// covers all volumes, also deleted ones.
+    /// Lists the first `limit` snapshots that have all these labels and an id above `after_id`.
+    /// This covers all volumes, including deleted ones.
     #[call]
     pub async fn list_snapshots(
         &self,
@@ -598,8 +606,9 @@ impl Client {
         Ok(Deleted { until_unix_ms: until.context(action)?, unfenced: false })
     }
 
-    /// Gives up to 64 volumes the content and size of these snapshots: all or none. Newer snapshots
-    /// stay, and the former content goes to the trash. A repeat also undoes the writes in between.
+    /// Atomically returns up to 64 volumes to the content and size of these snapshots. Newer
+    /// snapshots are kept, and the former content goes to the trash. Repeating the call also undoes
+    /// any writes since the first call.
     ///
     /// # Errors
     /// [`ErrorKind::Attached`]; [`ErrorKind::NotFound`] also if a part of a whole group is deleted.
@@ -661,7 +670,7 @@ impl Client {
         Ok(all)
     }
 
-    /// What is in the trash, oldest first.
+    /// Lists the items in the trash, oldest first.
     #[call(get = "/v1/trash")]
     pub async fn trash(&self) -> Result<Vec<TrashItem>> {
         let reply = self.mds()?.list_trash().await.context("list the trash")?;
@@ -704,7 +713,7 @@ const LISTED_MIN: u32 = 300;
 
 fn trash_ids(kind: TrashKind, id: u64) -> Result<m::PurgeTrashRequest> {
     match kind {
-        // To the MDS, no id means the whole trash.
+        // Reject id 0, which the MDS would interpret as the whole trash.
         _ if id == 0 => Err(Error::new(ErrorKind::InvalidArgument, "no item has the id 0")),
         TrashKind::Volume => Ok(m::PurgeTrashRequest { volume: id, snapshot: 0 }),
         _ => Ok(m::PurgeTrashRequest { volume: 0, snapshot: id }),

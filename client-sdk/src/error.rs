@@ -36,13 +36,13 @@ kinds! {
     AlreadyExists = "already-exists", AlreadyExists;
     /// A name, a size or the configuration is invalid.
     InvalidArgument = "invalid-argument", InvalidInput;
-    /// An IO is not in whole sectors.
+    /// The offset or length of an IO is not a multiple of the sector size.
     Misaligned = "misaligned", InvalidInput;
     /// An IO reaches beyond the end of the volume.
     OutOfRange = "out-of-range", InvalidInput;
     /// The volume is open for writing elsewhere.
     Attached = "attached", ResourceBusy;
-    /// Something else must end first.
+    /// The object is in use, or a conflicting operation must finish first.
     InUse = "in-use", ResourceBusy;
     /// The caller's role or tenant does not allow this. Every call can fail with it.
     Denied = "denied", PermissionDenied;
@@ -53,11 +53,11 @@ kinds! {
     NeedsConfirmation = "needs-confirmation", Other;
     /// The volume was opened for reading.
     ReadOnly = "read-only", ReadOnlyFilesystem;
-    /// Somebody took the volume. This handle can never write again.
+    /// Another client or an operator has taken the volume. This handle can never write again.
     Fenced = "fenced", StaleNetworkFileHandle;
     /// The handle was closed.
     Closed = "closed", NotConnected;
-    /// The handle belongs to the parent of this process.
+    /// The handle was created before a `fork`, and belongs to the parent process.
     Forked = "forked", NotConnected;
     /// The pool has no space.
     NoSpace = "no-space", StorageFull;
@@ -74,7 +74,7 @@ kinds! {
     DataLoss = "data-loss", InvalidData;
     /// A background task failed or was cancelled. The message says why.
     TaskFailed = "task-failed", Other;
-    /// A bug, or a lack of threads or files.
+    /// A bug, or the process has run out of threads or file descriptors.
     Internal = "internal", Other;
 }
 

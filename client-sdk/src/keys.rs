@@ -16,8 +16,9 @@ fn key_failed(action: &str, error: &KeyError) -> Error {
 
 #[ogee_sdk_macros::calls("volumes")]
 impl Client {
-    /// The same connection with one more key, which the original does not get. `text` is what the
-    /// key's file would hold: a line of 64 hexadecimal digits for each version, the newest first.
+    /// Returns a client that shares this connection and has one more key; the original client does
+    /// not get it. `text` has the format of a key file: a line of 64 hexadecimal digits for each
+    /// version, the newest first.
     ///
     /// # Errors
     /// [`ErrorKind::NeedsKey`] if the text is not a key.
@@ -27,12 +28,13 @@ impl Client {
         Ok(Self(self.0.clone(), Arc::new(Keyring::clone(&self.1).with(key))))
     }
 
-    /// Wraps a volume's data key with the newest version of `key`. This rewrites no data, and an
-    /// attached client continues. Clones and backups keep the key that they have. By its id, the
-    /// volume may be a deleted one.
+    /// Wraps a volume's data key with the newest version of `key`. No data is rewritten, and an
+    /// attached client is not interrupted. Clones and backups keep their current key. A deleted
+    /// volume can be selected by id.
     ///
-    /// The cluster keeps the former wrapping for the volume's time in the trash. Until then, the
-    /// former key is enough for another rekey. `permanently` forgets it now, and needs an admin.
+    /// The cluster keeps the previous wrapped key for the volume's trash retention time, during
+    /// which the old key is enough for another rekey. `permanently` discards it at once, and
+    /// requires an admin.
     ///
     /// # Errors
     /// [`ErrorKind::NeedsKey`]. [`ErrorKind::InvalidArgument`] if the volume is not encrypted.
@@ -122,7 +124,8 @@ impl Client {
         self.ask_keyring(&action, async move { keys.unlock(&key).await }).await
     }
 
-    /// A keyring needs Tokio, and the caller may have another executor.
+    /// Runs a keyring lookup on the IO thread, because it needs Tokio and the caller may use
+    /// another executor.
     async fn ask_keyring<T: Send + 'static>(
         &self,
         action: &str,

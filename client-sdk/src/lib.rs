@@ -8,7 +8,7 @@
 #![doc = include_str!("../examples/first.rs")]
 //! ```
 //!
-//! # What holds for every call
+//! # Rules for all calls
 //!
 //! - Sizes, offsets and lengths are in bytes. Times are in milliseconds since 1970.
 //! - A call of [`Client`] retries for 15 s, and takes effect at most once. Then it fails with

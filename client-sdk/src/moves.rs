@@ -37,7 +37,8 @@ pub struct MovePlan {
 
 #[ogee_sdk_macros::calls("pools")]
 impl Client {
-    /// What moving a volume to `pool` would do. This changes nothing. A lack of room is no error.
+    /// Reports what moving a volume to `pool` would do, without changing anything. It succeeds even
+    /// if the pool lacks space.
     #[call(get = "/v1/volumes/{volume}/move-plan")]
     pub async fn plan_move(&self, volume: impl Into<Selector>, pool: &str) -> Result<MovePlan> {
         let path = volume.into().volume()?;
@@ -60,9 +61,10 @@ impl Client {
         })
     }
 
-    /// Starts to move a volume and its snapshots to `pool`, while IO continues. Their ids stay.
-    /// Returns the id of the task, also if that move runs already. `throttle` is the most bytes per
-    /// second to copy; 0 is no limit. See [`Client::task_progress`] and [`Client::cancel_task`].
+    /// Starts moving a volume and its snapshots to `pool` while IO continues. Their ids do not
+    /// change. Returns the id of the task, even if that move was already running. `throttle` limits
+    /// the copy in bytes per second; 0 is no limit. See [`Client::task_progress`] and
+    /// [`Client::cancel_task`].
     ///
     /// # Errors
     /// [`crate::ErrorKind::AlreadyExists`] if it is in that pool; [`crate::ErrorKind::NoSpace`];

@@ -27,8 +27,8 @@ impl Config {
         Self::default()
     }
 
-    /// Fails an IO that takes longer, or that waits longer for earlier writes.
-    /// By default IO waits for lost replicas, and for space.
+    /// Fails an IO that takes longer than this, or that waits longer than this for earlier writes.
+    /// By default there is no timeout: IO waits for lost replicas to return, and for free space.
     pub fn io_timeout(mut self, io_timeout: impl Into<Option<Duration>>) -> Self {
         self.io_timeout = io_timeout.into();
         self
@@ -40,14 +40,15 @@ impl Config {
         self
     }
 
-    /// The folder of a cluster that `ogee dev up` has made.
+    /// The folder of a development cluster that `ogee dev up` has created.
     pub fn dev_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.discovery.dev_dir = Some(dir.into());
         self
     }
 
     /// Lets the client open volumes during their lazy restores. Pass the result of
-    /// `ogee_snapclone::Repositories::load`. That crate brings an S3 client, so it is optional.
+    /// `ogee_snapclone::Repositories::load`. This is optional because that crate includes an S3
+    /// client.
     pub fn repositories(mut self, repositories: impl BackupOpener + 'static) -> Self {
         self.repositories = Some(Arc::new(repositories));
         self
@@ -96,32 +97,32 @@ impl CreateOptions {
         Self::default()
     }
 
-    /// The pool that holds its data. If empty, the pool `default`.
+    /// The pool that stores the volume's data. If empty, the pool `default`.
     pub fn pool(mut self, pool: impl Into<String>) -> Self {
         self.pool = pool.into();
         self
     }
 
-    /// The unit of IO: 512, the default, or 4,096. It cannot change later.
+    /// The logical sector size in bytes: 512 (the default) or 4,096. It cannot be changed later.
     pub fn sector_bytes(mut self, sector_bytes: impl Into<Option<u32>>) -> Self {
         self.sector_bytes = sector_bytes.into();
         self
     }
 
-    /// Encrypts it with a new data key, which the key of this name wraps. A volume is encrypted for
-    /// good, and so are its clones.
+    /// Encrypts the volume with a new data key, which is wrapped by the key with this name.
+    /// Encryption is permanent, and also applies to the volume's clones.
     pub fn encrypt<'a>(mut self, key: impl Into<Option<&'a str>>) -> Self {
         self.key = key.into().map(str::to_owned);
         self
     }
 
-    /// Its rate limits.
+    /// The volume's IO rate limits.
     pub fn limits(mut self, limits: Limits) -> Self {
         self.limits = limits;
         self
     }
 
-    /// Adds labels, which the volume has from its first moment.
+    /// Adds labels, which are set atomically when the volume is created.
     pub fn labels<K: Into<String>, V: Into<String>>(
         mut self,
         labels: impl IntoIterator<Item = (K, V)>,
@@ -130,9 +131,9 @@ impl CreateOptions {
         self
     }
 
-    /// Returns the existing volume if it is the one that this call asks for: no clone, with the
-    /// same size, pool, sector size, key and limits, and with these labels. Put a label of your
-    /// own request on it, and only a repeat of that request succeeds.
+    /// If the volume already exists and matches this call, returns it instead of failing. It
+    /// matches if it is not a clone, has the same size, pool, sector size, key and limits, and has
+    /// these labels. To accept only a repeat of your own request, add a label with a request id.
     pub fn exist_ok(mut self, exist_ok: bool) -> Self {
         self.exist_ok = exist_ok;
         self
@@ -158,27 +159,27 @@ impl CloneOptions {
         Self::default()
     }
 
-    /// Its pool; if empty, that of the source. For another pool, the clone is made beside its
-    /// source and then moves, as after [`crate::Client::start_move`]. So it shares nothing in the
-    /// end. If the move fails, the clone stays in the source's pool.
+    /// The clone's pool; if empty, the source's pool. With a different pool, the clone is created
+    /// in the source's pool and then moved, as by [`crate::Client::start_move`], so that it finally
+    /// shares no data with its source. If the move fails, the clone stays in the source's pool.
     pub fn pool(mut self, pool: impl Into<String>) -> Self {
         self.pool = pool.into();
         self
     }
 
-    /// Whether the call waits for that move, as it does by default. The clone is usable at once.
+    /// Whether to wait for the move to another pool; true by default. The clone is usable at once.
     pub fn wait(mut self, wait: bool) -> Self {
         self.no_wait = !wait;
         self
     }
 
-    /// Its size, at least that of the source. The added part reads as zeros.
+    /// The clone's size, at least that of the source. The added part reads as zeros.
     pub fn size_bytes(mut self, size_bytes: impl Into<Option<u64>>) -> Self {
         self.size_bytes = size_bytes.into();
         self
     }
 
-    /// Adds labels. A clone inherits none.
+    /// Adds labels. A clone does not inherit the labels of its source.
     pub fn labels<K: Into<String>, V: Into<String>>(
         mut self,
         labels: impl IntoIterator<Item = (K, V)>,
@@ -187,10 +188,11 @@ impl CloneOptions {
         self
     }
 
-    /// Returns the existing volume if it is a clone of this source with these options. The source
-    /// must still exist, and the clone must not have been flattened. With a [pool](Self::pool),
-    /// the first call needs this option too: it notes the source in the label `ogee-clone-of`.
-    /// A later move of the source or of the clone has the same effect as a flatten.
+    /// If the volume already exists and is a clone of this source with these options, returns it
+    /// instead of failing. The source must still exist, and the clone must not have been flattened.
+    /// With a [pool](Self::pool), the first call needs this option too, because it records the
+    /// source in the label `ogee-clone-of`. A later move of the source or of the clone has the same
+    /// effect as a flatten.
     pub fn exist_ok(mut self, exist_ok: bool) -> Self {
         self.exist_ok = exist_ok;
         self
@@ -213,20 +215,20 @@ impl DeleteOptions {
         Self::default()
     }
 
-    /// Bypasses the trash.
+    /// Deletes permanently instead of moving to the trash.
     pub fn permanently(mut self, permanently: bool) -> Self {
         self.permanently = permanently;
         self
     }
 
-    /// For a volume: takes it from its client. A guest that runs there loses its disk.
+    /// Deletes a volume even if a client has it attached. A guest that uses it loses its disk.
     pub fn force(mut self, force: bool) -> Self {
         self.force = force;
         self
     }
 
-    /// For a volume: afterwards deletes its snapshots too, one by one. If that is interrupted,
-    /// repeat the call by id: for a volume that is deleted already, it deletes the snapshots.
+    /// After deleting a volume, also deletes its snapshots, one by one. If that is interrupted,
+    /// repeat the call with the volume's id to delete the remaining snapshots.
     pub fn with_snapshots(mut self, with_snapshots: bool) -> Self {
         self.with_snapshots = with_snapshots;
         self
@@ -248,7 +250,7 @@ impl RollbackOptions {
         Self::default()
     }
 
-    /// Takes the volumes from their clients. A guest that runs there loses its disk.
+    /// Rolls back even if clients have the volumes attached. A guest that uses one loses its disk.
     pub fn force(mut self, force: bool) -> Self {
         self.force = force;
         self
@@ -307,7 +309,7 @@ impl ListOptions {
         self
     }
 
-    /// The most volumes on the page. By default there is one page.
+    /// The maximum number of volumes per page. By default all volumes are returned in one page.
     pub fn limit(mut self, limit: impl Into<Option<usize>>) -> Self {
         self.limit = limit.into();
         self
@@ -317,7 +319,7 @@ impl ListOptions {
 /// How to open a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Access {
-    /// Reads a snapshot, or a volume that somebody else may be writing.
+    /// Read-only access to a snapshot, or to a volume that another client may be writing.
     Read,
     /// Reads and writes. A volume has one writer at a time.
     Write,

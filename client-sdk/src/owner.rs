@@ -1,4 +1,4 @@
-//! Whom a volume belongs to, and where its guest migrates.
+//! The owner of a volume, and the live migration of its guest.
 
 use crate::error::Context;
 use crate::{Client, Error, ErrorKind, Result, Selector, VolumeInfo};
@@ -48,7 +48,7 @@ impl Owner {
         let invalid = || Error::new(ErrorKind::InvalidArgument, "an owner's kind is vm or claim");
         let (kind, _) =
             KINDS.into_iter().find(|(_, word)| *word == self.kind).ok_or_else(invalid)?;
-        // As the host's daemon writes it, or the VM would be refused its own disk.
+        // Use lower case like the host daemon, or the VM would be refused its own disk.
         let id =
             if kind == m::OwnerKind::Vm { self.id.to_ascii_lowercase() } else { self.id.clone() };
         Ok(m::Owner { kind: kind.into(), id, name: self.name.clone() })

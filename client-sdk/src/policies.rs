@@ -36,11 +36,11 @@ impl From<m::PolicyRun> for PolicyRun {
 #[derive(Debug, Clone, Serialize, ToSchema)]
 #[non_exhaustive]
 pub struct PolicyInfo {
-    /// It is never reused.
+    /// The policy's id, which is never reused.
     pub id: u64,
     /// Raised by every change.
     pub revision: u64,
-    /// What it is to do.
+    /// The policy's settings.
     pub spec: PolicySpec,
     /// The present paths of `spec.volumes`; `id:N` for a deleted volume.
     pub volume_paths: Vec<String>,
@@ -48,11 +48,11 @@ pub struct PolicyInfo {
     pub mirrored: u32,
     /// How its snapshots and backups are doing.
     pub state: PolicyState,
-    /// Stays until a later run has succeeded; otherwise empty.
+    /// The last failure, until a later run has succeeded; otherwise empty.
     pub failure: String,
     /// What its tasks wait for, or would wait for now; otherwise empty.
     pub waits_for: String,
-    /// Oldest first.
+    /// The runs in progress, oldest first.
     pub open_runs: Vec<PolicyRun>,
     /// Of the runs that have ended, the one that began last.
     pub ended_run: Option<PolicyRun>,
@@ -60,7 +60,7 @@ pub struct PolicyInfo {
     pub snapshot_run: Option<PolicyRun>,
     /// When it was created.
     pub created_unix_ms: u64,
-    /// 0 while it is paused.
+    /// When the next run is due; 0 while the policy is paused.
     pub next_due_unix_ms: u64,
     /// When the last run without a failure began; 0 if there is none.
     pub succeeded_unix_ms: u64,
@@ -128,7 +128,8 @@ impl Client {
         self.mds()?.create_policy(spec.clone()).await.context(action).map(Into::into)
     }
 
-    /// Replaces what a policy does. `revision` is the one that you have read.
+    /// Replaces a policy's settings. Pass the `revision` that you read, to detect concurrent
+    /// changes.
     ///
     /// # Errors
     /// [`ErrorKind::InUse`] if somebody has changed it meanwhile. [`ErrorKind::NeedsConfirmation`]

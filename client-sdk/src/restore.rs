@@ -1,5 +1,5 @@
-//! Restores from backups. They are tasks of snapclone, so the caller needs no keys of a repository,
-//! and a restore outlives its caller.
+//! Restores from backups. They run as tasks of snapclone, so the caller needs no credentials for
+//! the repository, and a restore continues if its caller exits.
 
 use crate::error::Context;
 use crate::{Client, Error, ErrorKind, Result, Selector, VolumeInfo};
@@ -29,8 +29,9 @@ impl RestoreOptions {
         Self::default()
     }
 
-    /// Makes the volume usable at once, and copies its data in the background. Until then, whoever
-    /// opens it needs the repository: see [`crate::Config::repositories`].
+    /// Makes the volume usable at once, and copies its data in the background. Until that is done,
+    /// any client that opens it needs access to the repository: see
+    /// [`crate::Config::repositories`].
     pub fn lazy(mut self, lazy: bool) -> Self {
         self.lazy = lazy;
         self

@@ -9,14 +9,15 @@ const EXPORT_PREFIX: &str = "export:";
 
 /// A volume or a snapshot, by name or by id.
 ///
-/// Calls take anything that converts into one: text such as `team/db` and `team/db@monday`, or a
-/// reference to a [`VolumeInfo`] or [`SnapshotInfo`], which selects by id. As text, ids are written
-/// `id:12` and `id:12@id:7`. Calls about an NVMe export also take its [`NvmeExportInfo`], or
-/// `export:3`. That never means a later export of the same volume.
+/// Calls take anything that converts into a selector: text such as `team/db` and `team/db@monday`,
+/// or a reference to a [`VolumeInfo`] or [`SnapshotInfo`], which selects by id. As text, ids are
+/// written `id:12` and `id:12@id:7`. Calls about an NVMe export also take its [`NvmeExportInfo`],
+/// or `export:3`, which never refers to a later export of the same volume.
 ///
-/// A name may pass to another volume, but an id is never used twice. So a call by id is safe to
-/// repeat, even after a crash of your program: it cannot hit an outsider. To repeat a creation, see
-/// [`crate::CreateOptions::exist_ok`]. Only ids lead to the snapshots of a deleted volume.
+/// A name can be reused for another volume, but an id never is. A call by id is therefore safe to
+/// repeat, even after your program has crashed, because it cannot affect a different volume. To
+/// repeat a creation, see [`crate::CreateOptions::exist_ok`]. The snapshots of a deleted volume can
+/// only be selected by id.
 ///
 /// ```
 /// assert_eq!(ogee_sdk::Selector::snapshot_id(12, 7).to_string(), "id:12@id:7");

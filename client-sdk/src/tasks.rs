@@ -1,4 +1,4 @@
-//! Follows and cancels the tasks of snapclone. A task outlives the program that has asked for it.
+//! Monitors and cancels snapclone's tasks. A task continues if the program that started it exits.
 
 use crate::error::Context;
 use crate::{Client, Error, ErrorKind, Result, TaskState};
@@ -10,13 +10,13 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a caller waits for a snapclone to appear.
 pub(crate) const UNSERVED_MAX: Duration = Duration::from_secs(60);
 
-/// How far a move or a restore is.
+/// The progress of a move or a restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct TaskProgress {
-    /// Whether it still runs.
+    /// The task's state.
     pub state: TaskState,
-    /// What it has copied.
+    /// The bytes copied so far.
     pub done_bytes: u64,
     /// An estimate, which grows while a guest writes; 0 if there is none yet.
     pub total_bytes: u64,
@@ -26,7 +26,7 @@ pub struct TaskProgress {
 
 #[ogee_sdk_macros::calls("tasks")]
 impl Client {
-    /// How far a task is.
+    /// Returns a task's progress.
     #[call]
     pub async fn task_progress(&self, task: u64) -> Result<TaskProgress> {
         let found = self.stat_task(task).await?;
@@ -73,7 +73,7 @@ impl Client {
         }
     }
 
-    /// The caller's executor may have no timers.
+    /// Sleeps on the IO thread, because the caller's executor may have no timers.
     pub(crate) async fn pause(&self, time: Duration) -> Result<()> {
         let pause = self.io_thread()?.spawn(async move { tokio::time::sleep(time).await });
         pause.await.map_err(|e| Error::caused(ErrorKind::Internal, &e))

@@ -1,8 +1,8 @@
 //! [`Volume`]: checks each IO, and runs it as a task on the client's IO thread.
 //!
-//! Invariants: a write takes its place in the order on the caller's thread, and then runs to its
-//! end even if the caller is gone. No task touches a caller's buffer. A volume's id stays in the
-//! client's set of writers until its attach has ended, so the client never fences itself.
+//! Invariants: a write is ordered on the caller's thread, and then runs to completion even if the
+//! caller cancels it. No background task touches a caller's buffer. A volume's id stays in the
+//! client's set of writers until its attach has ended, so that the client never fences itself.
 
 use crate::{Access, Client, Error, ErrorKind, Extent, Result, Selector};
 use bytes::Bytes;
@@ -116,7 +116,8 @@ impl Drop for CloseOnDrop {
             }
             drop(closing);
         });
-        // The process may exit next. The IO thread itself drops the result of a cancelled `open`.
+        // Wait for the close, because the process may exit next. The IO thread must not block on
+        // itself; it gets here when it drops the result of a cancelled `open`.
         if thread::current().id() != self.0.io_thread {
             let _ = closed.recv_timeout(DROP_TIMEOUT);
         }
@@ -125,15 +126,16 @@ impl Drop for CloseOnDrop {
 
 /// An open volume or snapshot. Clones share it, and any number of IOs may be in flight.
 ///
-/// Offsets and lengths are multiples of [`Volume::sector_bytes`]; [`crate::blocking::Cursor`] takes
-/// any. A write that has returned is durable on a majority of replicas, and every later read sees
-/// it. Overlapping writes take effect in the order in which they were first polled.
+/// Offsets and lengths must be multiples of [`Volume::sector_bytes`]; use
+/// [`crate::blocking::Cursor`] for unaligned IO. A write that has returned is durable on a majority
+/// of replicas, and every later read sees it. Overlapping writes take effect in the order in which
+/// they were first polled.
 ///
 /// # Errors
 /// [`ErrorKind::Misaligned`], [`ErrorKind::OutOfRange`] and [`ErrorKind::ReadOnly`] change nothing.
 /// After [`ErrorKind::Fenced`], [`ErrorKind::Closed`], [`ErrorKind::TimedOut`] or
-/// [`ErrorKind::DataLoss`], any part of a write may have been made. A reader gets
-/// [`ErrorKind::NotFound`] if what it reads is deleted or rolled back.
+/// [`ErrorKind::DataLoss`], any part of a write may have been applied. A reader gets
+/// [`ErrorKind::NotFound`] if its volume or snapshot is deleted or rolled back.
 ///
 /// # Cancellation
 /// A cancelled read may have filled a part of its buffer. A cancelled write continues, and only its
@@ -195,12 +197,12 @@ impl Volume {
         self.0.0.device.attach_info().volume.0
     }
 
-    /// The size. For a writer it grows when somebody resizes the volume.
+    /// The size in bytes. If the volume is open for writing, this grows when the volume is resized.
     pub fn size_bytes(&self) -> u64 {
         *self.0.0.size.borrow()
     }
 
-    /// The unit of IO: 512 or 4,096.
+    /// The logical sector size in bytes, which is the unit of IO: 512 or 4,096.
     pub fn sector_bytes(&self) -> u32 {
         self.0.0.device.attach_info().sector_bytes
     }
@@ -223,7 +225,7 @@ impl Volume {
         Err(Error::new(kind, format!("{verb} of {len} bytes at {offset}: {why}")))
     }
 
-    /// Runs work that ends when its caller is cancelled.
+    /// Runs `work` on the IO thread, and aborts it if the caller is cancelled.
     async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
@@ -231,7 +233,7 @@ impl Volume {
         joined((&mut AbortOnDrop(self.0.0.io.spawn(work)).0).await)
     }
 
-    /// Fills the whole buffer. What was never written reads as zeros.
+    /// Fills the whole buffer from byte `offset`. Ranges that were never written read as zeros.
     pub async fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<()> {
         self.read_vectored_at(&mut [IoSliceMut::new(buffer)], offset).await
     }
@@ -257,7 +259,7 @@ impl Volume {
         Ok(())
     }
 
-    /// Writes all of `data`, which it copies first.
+    /// Writes all of `data` at byte `offset`. The data is copied first.
     pub async fn write_at(&self, data: &[u8], offset: u64) -> Result<()> {
         self.write_bytes_at(Bytes::copy_from_slice(data), offset).await
     }
@@ -329,28 +331,30 @@ impl Volume {
         .await
     }
 
-    /// The ranges that hold data. All others read as zeros.
+    /// Lists the ranges that hold data. Everything else reads as zeros.
     pub fn allocated(&self) -> Extents {
         Extents { volume: self.clone(), since: None, position: 0, known: VecDeque::new() }
     }
 
-    /// The ranges that differ from an earlier snapshot, `volume@name`, to 4 KiB. For a clone, that
-    /// may be a snapshot of its source.
+    /// Lists the ranges that differ from an earlier snapshot, `volume@name`, with a granularity of
+    /// 4 KiB. For a clone, that may be a snapshot of its source.
     ///
-    /// Apply them to a copy of that snapshot, give it this size, and it equals this content. No
-    /// change is ever missed: if the two cannot be compared, say after a rollback, the ranges cover
-    /// the whole volume. Call this on a snapshot, because a volume changes while you look.
+    /// To reproduce this content, copy these ranges onto a copy of that snapshot and resize the
+    /// copy to this size. No change is ever missed: if the two cannot be compared, for example
+    /// after a rollback, the ranges cover the whole volume. Call this on a snapshot, because a live
+    /// volume can change during the listing.
     pub async fn changes_since(&self, snapshot: impl Into<Selector>) -> Result<Extents> {
         let base = self.0.0.client.snapshot(snapshot).await?;
         let since = SnapshotPosition { layer: LayerId(base.layer), seq: VolumeSeq(base.seq) };
         Ok(Extents { since: Some(since), ..self.allocated() })
     }
 
-    /// Waits for the writes in flight, and lets others open the volume for writing. All clones of
-    /// this handle are closed, even if you cancel the call. It may be repeated.
+    /// Waits for the writes in flight, and releases the volume so that others can open it for
+    /// writing. All clones of this handle are closed, even if you cancel the call. It is safe to
+    /// repeat.
     ///
     /// # Errors
-    /// [`ErrorKind::Unavailable`]. No completed write is lost by that.
+    /// [`ErrorKind::Unavailable`], which loses no completed write.
     pub async fn close(&self) -> Result<()> {
         let open = &self.0.0;
         open.client.check_process()?;
@@ -385,7 +389,7 @@ impl Scatter<'_, '_> {
     }
 }
 
-/// Ranges of a volume in ascending order, fetched as you go. Neighbours are not always merged.
+/// Ranges of a volume in ascending order, fetched on demand. Adjacent ranges are not always merged.
 #[derive(Debug)]
 pub struct Extents {
     volume: Volume,

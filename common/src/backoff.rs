@@ -1,6 +1,6 @@
 //! Exponential backoff between retries.
 //!
-//! The jitter comes from [`crate::rng`] and not from `backon`, so that a simulation repeats itself.
+//! The jitter comes from [`crate::rng`] instead of `backon`, so that simulations are deterministic.
 
 use crate::rng;
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};

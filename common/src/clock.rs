@@ -1,5 +1,4 @@
-//! The clock seam: the only place that reads time. A simulation pauses tokio's clock and thereby
-//! this one.
+//! The only place that reads the time. A simulation controls this clock by pausing tokio's.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -61,8 +61,8 @@ pub fn chunk_spans(offset: u64, len: u64, span_max: u32) -> impl Iterator<Item =
         let chunk_bytes = u64::from(CHUNK_BYTES);
         let in_chunk = u32::try_from(at % chunk_bytes).expect("a remainder of the chunk size fits");
         let room = (chunk_bytes - u64::from(in_chunk)).min(end - at);
-        // Cut at multiples of span_max inside the chunk, so that retries and neighbours split
-        // alike.
+        // Split at multiples of `span_max` within the chunk, so that retries and neighbouring
+        // requests are split at the same offsets.
         let to_cut = span_max - in_chunk % span_max;
         let len = u32::try_from(room).expect("a chunk's room fits").min(to_cut);
         let chunk = u32::try_from(at / chunk_bytes).map(ChunkIndex);

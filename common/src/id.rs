@@ -1,4 +1,4 @@
-//! Identities. Each is its own type, so that a layer can never be passed where a volume is meant.
+//! Typed ids. Each has its own type, so that a layer id cannot be passed in place of a volume id.
 //!
 //! All are allocated by the MDS, start at 1 and are never reused; 0 is never a valid id. The one
 //! exception is [`ChunkIndex`] and [`SegmentIndex`], which are positions and start at 0.
@@ -105,11 +105,12 @@ id_type!(
 );
 
 impl AttachEpoch {
-    /// No attach gets it. As a fence it closes a layer permanently.
+    /// An epoch that no attach ever gets. Used as a fence, it closes a layer to writes permanently.
     pub const LAST: Self = Self(u64::MAX);
 
-    /// Whether nobody has attached the volume from `earlier` to this epoch. An attach adds 1. A
-    /// recovery of the metadata and a pool move add multiples of [`RECOVERY_IDS_SKIPPED`].
+    /// Whether this epoch belongs to the same attach as `earlier`, with no other attach in between.
+    /// An attach adds 1, whereas a metadata recovery or a pool move adds a multiple of
+    /// [`RECOVERY_IDS_SKIPPED`].
     #[must_use]
     pub fn continues(self, earlier: Self) -> bool {
         self.0.checked_sub(earlier.0).is_some_and(|gap| gap.is_multiple_of(RECOVERY_IDS_SKIPPED))

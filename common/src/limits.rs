@@ -1,7 +1,7 @@
 //! The limits that several crates must agree on, with their units and reasons. Relations between
 //! them are asserted at compile time.
 //!
-//! A change here recompiles everything. So any other limit lives beside the code that it bounds.
+//! A change here recompiles everything, so other limits are defined beside the code that uses them.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ pub const INFLIGHT_BYTES_MAX: usize = 64 << 20;
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A chunkserver that was silent this long is shown as down.
 pub const HEARTBEAT_DOWN_AFTER: Duration = Duration::from_secs(5);
-/// How often a client with an open volume tells the MDS how it fares.
+/// How often a client with an open volume sends its report to the MDS.
 pub const CLIENT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The MDS waits this long for an attached client to quiesce, then bypasses it.
 pub const QUIESCE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -72,8 +72,8 @@ pub const QUIESCE_TIMEOUT: Duration = Duration::from_secs(2);
 pub const QUIESCE_RELEASE_AFTER: Duration = Duration::from_secs(5);
 /// The longest time for which a pool move can ask a client to hold its writes.
 pub const HOLD_MAX: Duration = Duration::from_secs(5);
-/// How long a writer waits for a volume's former pool to refuse its readers. It is three
-/// heartbeats, and less than a client waits for the MDS.
+/// After a pool move, how long a writer waits for the former pool to start refusing the volume's
+/// readers. It is three heartbeat intervals, and less than a client's timeout for the MDS.
 pub const FORMER_POOL_WAIT: Duration = Duration::from_millis(1500);
 /// Before a hold, a client has this long to reach the chunkservers of both pools.
 pub const HOLD_PREPARE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -116,8 +116,8 @@ pub const MDS_NODES_MAX: usize = 16;
 /// Segments asked for in one GetLayout call: 64 GiB of a volume, an answer of about 20 KiB.
 pub const LAYOUT_PREFETCH_SEGMENTS: u32 = 64;
 
-/// Free bytes below which a chunkserver takes no write that would allocate: room for logs,
-/// checkpoints and entries that were already proposed (1 GiB).
+/// Free bytes below which a chunkserver refuses writes that would allocate space (1 GiB). The
+/// reserve is for logs, checkpoints and entries that were already proposed.
 pub const SPACE_RESERVE_BYTES: u64 = 1 << 30;
 /// Bulk work stops when a disk has less than this many times its reserve free. The space in between
 /// is for guests.

@@ -1,10 +1,10 @@
-//! The random seam: the only place that draws random numbers outside tests.
+//! The only place that draws random numbers outside tests.
 
 use rand::RngExt;
 use std::cell::Cell;
 use std::time::Duration;
 
-/// 64 random bits, never 0. Fit for identities, also in the child of a `fork`.
+/// 64 random bits, never 0. Suitable for ids, even in the child of a `fork`.
 ///
 /// rand 0.9 does not reseed after a fork (see the documentation of its `ThreadRng`). Children would
 /// draw the same client id and request numbers, and the MDS would take them for one client.

@@ -22,7 +22,7 @@ use tonic::{IntoRequest, Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
-/// A call gets a millisecond more for so many bytes of its request: 256 kbit/s.
+/// A call's timeout grows by 1 ms for this many bytes of its request, which assumes 256 kbit/s.
 const REQUEST_BYTES_PER_MS: u64 = 32;
 
 /// A call in progress, whose reply is a `T`.
@@ -34,7 +34,7 @@ pub type ReplyStream<T> = BoxStream<'static, Result<T, Status>>;
 pub trait RpcMessage: Sized {
     /// The message in protobuf's encoding.
     fn to_bytes(&self) -> Bytes;
-    /// The reverse. Fails with `INTERNAL` if the bytes are malformed, as gRPC asks.
+    /// Decodes a message. Fails with `INTERNAL` if the bytes are malformed, as gRPC requires.
     fn from_bytes(bytes: Bytes) -> Result<Self, Status>;
 }
 
@@ -44,7 +44,7 @@ pub trait RpcMessage: Sized {
 pub enum Effect {
     /// It changes nothing.
     ReadOnly,
-    /// The MDS may carry out every attempt.
+    /// Repeating it is harmless, so the MDS may execute every attempt.
     Idempotent,
     /// All attempts share a request number, and a retry gets the reply of the attempt that ran.
     Once,
@@ -64,7 +64,7 @@ pub struct Method<Q, A> {
     messages: PhantomData<fn(Q) -> A>,
 }
 
-/// Calls one MDS node, once for each call. Finding the leader and retrying is up to the caller.
+/// Calls one MDS node, without retries. The caller must find the leader and retry.
 #[derive(Debug, Clone)]
 pub struct MdsStub {
     grpc: tonic::client::Grpc<Channel>,

@@ -1,4 +1,4 @@
-//! How much more data a pool takes. Status, listings, moves and restores all ask here.
+//! Computes how much more data a pool can store, for status, listings, moves and restores.
 //!
 //! *Raw* bytes are those of the disks. *Usable* bytes are what volumes can store, after replicas
 //! and reserves. Both count only disks that are in service, and count a file system once, however
@@ -57,7 +57,7 @@ impl Chunkserver {
 /// Selects one figure of a disk.
 type DiskBytes = fn(&Chunkserver) -> u64;
 
-/// The free bytes of a disk beyond so many times its reserve.
+/// The free bytes of a disk beyond `reserves` times its reserve; 0 if the disk is full.
 fn free_above(reserves: u64, disk: &Chunkserver) -> u64 {
     let above = disk.free_bytes().saturating_sub(disk.reserve_bytes.saturating_mul(reserves));
     if disk.full { 0 } else { above }
@@ -114,7 +114,8 @@ impl Pool {
         if self.replicas > 2 && 2 * replicas <= self.replicas as usize {
             return 0;
         }
-        // The largest zones take one replica each, so the others must take the rest.
+        // A zone can hold at most one replica of each byte. So for every k, the zones other than
+        // the k largest must have room for all but k replicas.
         let without =
             |largest: usize| zones[largest..].iter().sum::<u64>() / (replicas - largest) as u64;
         (0..replicas).map(without).min().unwrap_or(0)

@@ -1,6 +1,7 @@
 //! A bandwidth limit, shared by all transfers of one command.
 //!
-//! Invariant: in any interval, at most the rate times the interval passes, plus one request.
+//! Invariant: the bytes that pass in any interval are at most the rate times the interval, plus one
+//! request.
 
 use ogee_common::clock::{self, Instant};
 use parking_lot::{Mutex, MutexGuard};
@@ -13,12 +14,13 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub struct Throttle(Mutex<Account>);
 
-/// Requests book bytes, and time pays for them. A request passes when all before it are paid for.
+/// Each request adds its bytes to `booked`, and `paid` catches up at the configured rate. A request
+/// may proceed once all earlier requests are paid for.
 #[derive(Debug, Default)]
 struct Account {
     /// Bytes per second; 0 is no limit.
     rate: u64,
-    /// In billionths of a byte, as is `paid`. So a nanosecond pays for `rate` of them.
+    /// Like `paid`, in billionths of a byte, so that each nanosecond pays for exactly `rate` units.
     booked: u128,
     paid: u128,
     updated: Option<Instant>,
@@ -30,7 +32,7 @@ impl Throttle {
         Self(Mutex::new(Account { rate, ..Account::default() }))
     }
 
-    /// The account as of now. Idle time saves nothing up.
+    /// Brings the account up to date and locks it. Idle time earns no credit for later bursts.
     fn account(&self) -> MutexGuard<'_, Account> {
         let mut account = self.0.lock();
         let now = clock::now();
@@ -47,8 +49,8 @@ impl Throttle {
         self.account().rate = rate;
     }
 
-    /// Waits out the time that the last request has taken in advance. Many short transfers with a
-    /// throttle each would otherwise have no limit.
+    /// Waits until the last request is paid for. Requests pass before they are paid for, so many
+    /// short transfers with one throttle each would otherwise be unlimited.
     pub async fn settle(&self) {
         self.until_paid(self.book(0)).await;
     }
@@ -60,7 +62,7 @@ impl Throttle {
         }
     }
 
-    /// Returns what was booked before.
+    /// Books `bytes`, and returns the total that was booked before them.
     fn book(&self, bytes: u64) -> u128 {
         let mut account = self.account();
         let before = account.booked;

@@ -23,16 +23,17 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// A server tells its time in whole seconds, so "now" can seem this far ahead.
+/// The longest wait for the storage's clock to reach a requested time. A server reports whole
+/// seconds, so the current time can appear to be in its future.
 const AS_OF_WAIT_MAX: Duration = Duration::from_secs(2);
-/// Objects that a stream of histories holds at a time, if the storage has no versions.
+/// The most objects that a stream of histories buffers, for storage without versioning.
 const HISTORIES_BATCH: usize = 100_000;
 
 /// The storage that holds a repository's objects.
 #[derive(Debug, Clone)]
 pub struct Backend {
     kind: BackendKind,
-    /// `None` is the present.
+    /// The past state that this handle shows, or `None` for the current state.
     past: Option<PastView>,
 }
 
@@ -99,7 +100,7 @@ impl Backend {
         Ok(&self.kind)
     }
 
-    /// What this backend, its clones and its views have asked of the storage so far.
+    /// The traffic that this backend, its clones and its views have caused so far.
     #[must_use]
     pub fn traffic(&self) -> Traffic {
         match &self.kind {
@@ -126,8 +127,8 @@ impl Backend {
         }
     }
 
-    /// A handle that shares connections, keys and the probe with this one, but takes its own turns on
-    /// a busy link.
+    /// A handle that shares connections, credentials and the probe of the server with this one, but
+    /// gets its own fair share of a busy link.
     #[must_use]
     pub fn for_task(&self) -> Self {
         let mut handle = self.clone();
@@ -137,7 +138,7 @@ impl Backend {
         handle
     }
 
-    /// Lets the reads of this handle go before others while `urgency` is raised.
+    /// Gives the reads of this handle priority while `urgency` is raised.
     pub(crate) fn set_urgency(&mut self, urgency: Urgency) {
         if let BackendKind::S3(s3) = &mut self.kind {
             s3.set_urgency(urgency);
@@ -273,8 +274,8 @@ impl Backend {
         }
     }
 
-    /// The first `limit` objects under `prefix` whose keys come after `start_after`, in ascending
-    /// order. Fewer mean that there are no more.
+    /// Lists the first `limit` objects under `prefix` whose keys come after `start_after`, in
+    /// ascending order. A shorter result means that there are no more.
     pub(crate) fn page<'a>(
         &'a self,
         prefix: &'a str,
@@ -305,7 +306,8 @@ impl Backend {
         })
     }
 
-    /// Like [`Backend::delete`], but append-only keys leave the object to garbage collection.
+    /// Like [`Backend::delete`], but succeeds if the credentials may not delete. The object is then
+    /// left to garbage collection.
     pub(crate) async fn tidy(&self, key: &str) -> Result<()> {
         match self.delete(key).await {
             Err(e) if e.kind == RepoErrorKind::Denied => Ok(()),
@@ -333,9 +335,9 @@ impl Backend {
     }
 }
 
-/// Versions and locks. Reading them gives the same in every view.
+/// Object versions and Object Lock. Reading them gives the same result in every view of the past.
 impl Backend {
-    /// Whether the storage keeps versions, or once did. Keys that cannot find out assume so.
+    /// Whether the storage keeps versions, or once did. Assumes so if our credentials may not ask.
     pub(crate) fn is_versioned(&self) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move {
             let BackendKind::S3(s3) = &self.kind else { return Ok(false) };
@@ -357,7 +359,7 @@ impl Backend {
         }
     }
 
-    /// The versions and delete markers of each key under `prefix`, newest first. None is empty.
+    /// The versions and delete markers of each key under `prefix`, newest first. No list is empty.
     pub(crate) fn histories<'a>(
         &'a self,
         prefix: &'a str,
@@ -365,7 +367,7 @@ impl Backend {
         stream::once(self.histories_after(prefix, None, HISTORIES_BATCH)).try_flatten().boxed()
     }
 
-    /// The caller expects to take `wanted` histories, and may take more.
+    /// `wanted` is the expected number of histories, as a hint for the batch size. It is no limit.
     async fn histories_after<'a>(
         &'a self,
         prefix: &'a str,
@@ -416,7 +418,7 @@ impl Backend {
         })
     }
 
-    /// `None` if the storage has no Object Lock.
+    /// The bucket's Object Lock configuration, or `None` if the storage has no Object Lock.
     pub(crate) fn locking(&self) -> BoxFuture<'_, Result<Option<BucketLocking>>> {
         Box::pin(async move {
             let BackendKind::S3(s3) = &self.kind else { return Ok(None) };
@@ -424,7 +426,7 @@ impl Backend {
         })
     }
 
-    /// A version's lock, which may have ended.
+    /// A version's lock, if it has one. The lock may have expired.
     pub(crate) fn lock_of<'a>(
         &'a self,
         version: &'a ObjectVersion,
@@ -435,7 +437,7 @@ impl Backend {
         })
     }
 
-    /// Locks a version for at least that long.
+    /// Locks a version at least until `lock` expires.
     pub(crate) fn set_lock<'a>(
         &'a self,
         version: &'a ObjectVersion,
@@ -516,7 +518,7 @@ impl RepoLocation {
                     cluster; check that the right disk is mounted, and that all hosts share it";
                 Err(RepoError::new(RepoErrorKind::Unusable, "open", &self.url, why))
             }
-            // The repository has existed, so nobody must be advised to create it.
+            // The repository is known to have existed, so the error must not advise creating it.
             Err(e) if e.kind == RepoErrorKind::NoRepository => {
                 Err(RepoError { kind: RepoErrorKind::NoStorage, ..e })
             }

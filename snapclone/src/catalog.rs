@@ -2,8 +2,8 @@
 //! the repository. It consists of *links*: empty objects whose keys end in a [`BackupKey`], so each
 //! of its folders lists newest first.
 //!
-//! Invariants: a link is written only after its index, and can be written again from that index.
-//! So a link without an index means nothing: readers skip it, and anybody may delete it.
+//! Invariants: a link is written only after its index, and can be recreated from that index. A link
+//! without an index is therefore stale: readers skip it, and anybody may delete it.
 
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::{BackupId, Index};
@@ -16,7 +16,7 @@ use ogee_common::owner::DiskId;
 
 /// Keys that S3 lists in one request.
 pub(crate) const PAGE_KEYS: usize = 1000;
-/// Links that a search for one backup lists at once. All but the first are spares.
+/// How many links a search for one backup lists at once, in case the first ones are stale.
 const SEARCH_KEYS: usize = 4;
 /// How far a cluster's clock may be ahead of the storage's, in milliseconds. S3 allows as much.
 const CLOCK_SKEW_MS: u64 = 15 * 60_000;
@@ -44,12 +44,12 @@ pub enum Start {
     Newest,
     /// With the last snapshot taken at or before this time, milliseconds since 1970.
     At(u64),
-    /// Behind this entry.
+    /// With the entry after this one.
     After(BackupKey),
 }
 
 impl Start {
-    /// The text behind which the listing begins, within its folder.
+    /// The name within the folder after which the listing begins.
     pub(crate) fn text(self) -> String {
         match self {
             Self::Newest => String::new(),
@@ -62,7 +62,7 @@ impl Start {
 /// A link, as listed. Its backup may be gone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CatalogEntry {
-    /// What its writer says about the backup.
+    /// The backup's key, as claimed by the link's writer.
     pub key: BackupKey,
     /// When the link was written, milliseconds since 1970 by the storage's clock.
     pub stored_unix_ms: u64,
@@ -75,7 +75,8 @@ impl CatalogEntry {
     }
 }
 
-/// The time that an object claims, unless that was still far ahead when it was stored.
+/// Returns the time that an object claims, or the time when it was stored if the claim is later
+/// than that by more than the allowed clock skew. All times are milliseconds since 1970.
 pub(crate) fn credible_unix_ms(claimed: u64, stored: u64) -> u64 {
     if claimed <= stored.saturating_add(CLOCK_SKEW_MS) { claimed } else { stored }
 }
@@ -98,7 +99,8 @@ impl Repository {
     ) -> BoxFuture<'a, Result<Vec<CatalogEntry>>> {
         Box::pin(async move {
             let folder = self.folder(scope);
-            // Callers continue behind an entry, so it must be where its key says.
+            // Accept only objects whose name is exactly their key, because callers use an entry's
+            // key to continue the listing.
             let parse = |object: &str| {
                 BackupKey::parse(object).filter(|key| object == format!("{folder}{key}"))
             };
@@ -136,7 +138,8 @@ impl Repository {
             if page.len() < wanted {
                 break;
             }
-            // If entries are missing, foreign objects took their place. There may be many.
+            // If we still have too few entries, unrelated objects filled the page. There may be
+            // many of them, so use full pages from now on.
             wanted = PAGE_KEYS;
             after = page.pop().map(|object| object.key);
         }
@@ -192,7 +195,7 @@ impl Repository {
         unix_ms: u64,
     ) -> Result<Option<BackupKey>> {
         let folder = self.folder(&Scope::Volume(disk));
-        // It gives up after a few links without an index. Callers then only do more work.
+        // Give up after a few stale links. Finding nothing only costs the caller more work.
         for entry in self.entries_in(&folder, &descending(unix_ms), SEARCH_KEYS).await? {
             if self.has_index(entry.key.id).await? {
                 return Ok(Some(entry.key));
@@ -201,8 +204,8 @@ impl Repository {
         Ok(None)
     }
 
-    /// Whether a run has an index, intact or not, or a tombstone. It reads that, because to list
-    /// one key MinIO goes through the whole folder.
+    /// Whether a run has an index, intact or not, or a tombstone. This reads the object instead of
+    /// listing it, because MinIO scans the whole folder to list one key.
     pub(crate) async fn has_index(&self, id: BackupId) -> Result<bool> {
         match self.published(id).await {
             Err(e) if e.kind == RepoErrorKind::Corrupt => Ok(true),
@@ -278,7 +281,7 @@ impl Repository {
         format!("{CATALOG}name/{}/", self.hashed(name))
     }
 
-    /// Stands for a name in keys. An encrypted repository does not reveal the name.
+    /// The hash that replaces a name in keys, so that an encrypted repository does not reveal it.
     fn hashed(&self, name: &str) -> String {
         hex::encode(&self.codec.address(&[b"name", name.as_bytes()])[..16])
     }

@@ -1,10 +1,11 @@
-//! Damage marks: whoever finds a backup damaged says so in the repository.
+//! Damage marks: any reader that finds a backup damaged records that in the repository.
 //!
-//! Listings show the mark. Backups share blocks, so the damage may also be in the volume's other
-//! backups, and in those of its clones. Each index therefore records the marks that its run saw. A
-//! run that sees other marks than its base takes over no block unread.
+//! Listings show the mark. Backups share blocks, so the damage may also affect the volume's other
+//! backups and those of its clones. Each index therefore records the marks that its run saw. If a
+//! run sees different marks than its base did, it reuses no block without reading it.
 //!
-//! Invariant: a mark never hides, blocks or removes a backup, because the backup keys can forge it.
+//! Invariant: a mark never hides, blocks or removes a backup, because anybody with the credentials
+//! for backups can forge one.
 
 use crate::catalog::PAGE_KEYS;
 use crate::error::Result;
@@ -42,7 +43,8 @@ impl Repository {
         self.backend.settle().await
     }
 
-    /// Takes the mark from a backup that has proved whole. A failure to delete is only logged.
+    /// Removes the mark from a backup that was verified as intact. A failure to delete is only
+    /// logged.
     pub(crate) async fn mark_whole(&self, key: &BackupKey) -> Result<()> {
         if self.is_damaged(key).await?
             && let Err(error) = self.backend.delete(&key.damage_mark()).await

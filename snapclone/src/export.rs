@@ -48,13 +48,13 @@ pub struct Source {
     pub full: bool,
     /// Why the backup is made.
     pub reason: BackupReason,
-    /// What its policy keeps at the time.
+    /// The retention rules of the backup's policy at this time.
     pub retention: Option<Retention>,
     /// The volumes that are backed up together.
     pub group: Option<BackupGroup>,
     /// For a clone, the backup of its parent snapshot. The index omits one that is gone.
     pub parent: Option<BackupId>,
-    /// What a restore of the site gives the volume.
+    /// The settings that a site restore gives the volume.
     pub settings: VolumeSettings,
     /// The backup that the volume was restored from. Its first backup shares blocks with that.
     pub related: Option<BackupId>,
@@ -109,7 +109,8 @@ pub async fn export_guarded<D: BlockDevice>(
     guard.opened(&run.record.target).await?;
     let parent = run.bases.iter().find(|base| Some(base.id) == source.parent);
     let backing = source.backing.as_ref().and_then(|backing| Base::backing(&run.bases, backing));
-    // The backing backup hides the older layers, which have lower ids.
+    // The backing backup hides the layers below it, which have lower ids, so their backups cannot
+    // be the base.
     let base = Base::choose(&run.bases, source.disk.cluster, &source.positions)
         .filter(|base| backing.is_none_or(|backing| base.position.layer >= backing.position.layer))
         .or(backing);
@@ -177,7 +178,7 @@ pub async fn export_guarded<D: BlockDevice>(
         index.data_bytes += data_bytes(&index, leaf, &blocks);
         merkle.leaf(&blocks);
         index.leaves.push(match base {
-            // It was read and proved a moment ago.
+            // Reuse the base's leaf, which was just read and verified.
             Some(base) if blocks == kept && base.index.leaf_len(leaf) == kept.len() => {
                 base.index.leaves[leaf].clone()
             }
@@ -201,7 +202,8 @@ pub async fn export_guarded<D: BlockDevice>(
     Ok(ExportReport { index, new_blocks: run.added.blocks.load(Relaxed), read_bytes, kept_bytes })
 }
 
-/// Counts what a restore will write. Blocks would overstate scattered pages up to 256 times.
+/// Counts the bytes that a restore will write, by page. Counting blocks would overstate scattered
+/// pages up to 256 times.
 async fn count_pages<D: BlockDevice>(
     run: &Run,
     device: &D,
@@ -298,11 +300,13 @@ async fn export_leaf<D: BlockDevice>(
             }
         };
         progress(u64::from(len));
-        // On a thin link, a leaf takes longer than garbage collection waits for a heartbeat.
+        // Send heartbeats per block. On a slow link, a whole leaf takes longer than garbage
+        // collection waits before it abandons the run.
         run.refresh().await?;
         Ok::<_, TransferError>((i, block))
     };
-    // In order, unchanged blocks would fill the buffer, and scattered changes would go one by one.
+    // Complete blocks out of order. Otherwise unchanged blocks would fill the buffer, and scattered
+    // changes would be copied one at a time.
     let copies = stream::iter(plan).map(copy).buffer_unordered(BACKUP_BLOCKS_PARALLEL);
     Ok(copies.try_collect::<BTreeMap<_, _>>().await?.into_values().collect())
 }
@@ -343,8 +347,9 @@ impl<'a> Base<'a> {
         ranked.rev().max_by_key(|(rank, _)| *rank).map(|(_, base)| base)
     }
 
-    /// A backing backup is the content of its layer before the first write. One that is read as of
-    /// an earlier time is no base, because its blocks may have been overwritten since.
+    /// Returns the backing backup as a base; it is the content of its layer before the first write.
+    /// A backup that is read as of an earlier time cannot be a base, because its blocks may have
+    /// been overwritten since.
     fn backing(bases: &'a [Index], backing: &BackupParent) -> Option<Self> {
         let index = bases.iter().find(|index| is_of(index, backing))?;
         let position = SnapshotPosition { layer: backing.layer, seq: VolumeSeq(0) };

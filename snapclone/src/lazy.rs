@@ -64,7 +64,8 @@ impl Repositories {
     pub fn location(&self, name: &str) -> Option<RepoLocation> {
         let of_cluster = self.of_cluster.lock().get(name).cloned();
         let Some(local) = self.local.get(name) else { return of_cluster };
-        // A host may have its own way to a repository, but it must arrive at the same one.
+        // A host may configure its own way to reach a repository, but the repository's id must
+        // match the one that the cluster knows.
         Some(RepoLocation { id: of_cluster.and_then(|known| known.id), ..local.clone() })
     }
 
@@ -208,12 +209,13 @@ struct LeafCache {
 /// A backup that is a volume's parent. It is opened on first use.
 #[derive(Debug)]
 pub(crate) struct RepositoryBackup {
-    /// As it was when the volume was opened.
+    /// The repository's location when the volume was opened.
     location: RepoLocation,
-    /// Has the current location, which may open although the former one did not.
+    /// Provides the current location, which may work even if the original one did not.
     known: Repositories,
     parent: BackupParent,
-    /// Shared with the other open backups in it, and so are its connections and credentials.
+    /// Shared with other open backups of this repository, along with its connections and
+    /// credentials.
     repository: Arc<OnceCell<Repository>>,
     opened: OnceCell<(Repository, Index)>,
     leaves: Mutex<LeafCache>,
@@ -324,8 +326,8 @@ impl RepositoryBackup {
         backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await.map(drop).map_err(unavailable)
     }
 
-    /// Lists the backup as damaged, if it could be opened and the keys may write. Tells the
-    /// cluster too, which knows the repository as `name`.
+    /// Marks the backup as damaged, if it could be opened and our credentials may write. Also
+    /// reports it to the cluster, which knows the repository as `name`.
     pub(crate) async fn mark_damaged(&self, mds: &MdsClient, name: &str) {
         if let Some((repo, index)) = self.opened.get() {
             repo.mark_damaged(&index.key()).await;

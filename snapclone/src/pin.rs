@@ -1,9 +1,10 @@
 //! Pins tell other clusters, and hosts without one, that a lazy volume depends on a backup.
 //!
-//! Invariant: a pin is written after its layer exists, under a key that is never used again. So a
-//! pin may be released if the MDS, asked after the pin was listed, has no layer on that backup.
-//! Keys that may not delete release a pin by a note beside it. Anybody with those keys can write
-//! one, so a collection trusts it only after its grace period.
+//! Invariant: a pin is written after its layer exists, under a key that is never reused. A pin may
+//! therefore be released if we list it first, and the MDS afterwards reports no layer on that
+//! backup. Credentials that may not delete release a pin by writing a note beside it. Anybody with
+//! those credentials can write such a note, so garbage collection trusts it only after the grace
+//! period.
 
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::index::BackupId;
@@ -55,7 +56,7 @@ impl BackupDependents {
                 let why = "cannot tell whether a volume depends on the backup";
                 RepoError::new(kind, "ask", "the cluster", why).because(e)
             })?;
-            // The MDS does not tell a tenant which backups these are. Then all pins count.
+            // The MDS hides the backup ids from a tenant. In that case, treat all pins as needed.
             if list.parents.iter().any(|parent| parent.backup == 0) {
                 return Ok(Self::default());
             }
@@ -73,8 +74,8 @@ impl BackupDependents {
     }
 }
 
-/// Lets the tasks of an instance release pins in turn. The last hydrations of a fleet end together,
-/// and each would otherwise release the pins of all the others.
+/// Serialises the release of pins among the tasks of one process. The hydrations of many volumes
+/// often end together, and each would otherwise release the pins of all the others.
 #[derive(Debug, Default)]
 pub(crate) struct PinReleaser(tokio::sync::Mutex<()>);
 

@@ -1,10 +1,12 @@
-//! Finds and lists the backups that a user means. Commands, tasks and the REST API all come here.
+//! Resolves what a user has entered to backups, and lists backups. Commands, tasks and the REST API
+//! all use this module.
 //!
 //! A user gives a backup's id or its first digits, a disk id, or a volume's name. A name stands for
 //! the volume that has it now in the user's cluster, and for every volume backed up under it.
 //!
-//! Invariants: a text that could mean two volumes gets no backup. An older backup never stands in
-//! for one that cannot be read. No answer to a tenant names or counts the backups of others.
+//! Invariants: a name that could mean two volumes resolves to no backup. An older backup is never
+//! substituted for one that cannot be read. No answer to a tenant names or counts the backups of
+//! others.
 
 use crate::catalog::{Linked, PAGE_KEYS, Scope, Start};
 use crate::error::{RepoError, RepoErrorKind, Result};
@@ -32,10 +34,10 @@ const NAMESAKES_MAX: usize = 64;
 /// Volumes that an error lists.
 const NAMESAKES_SHOWN: usize = 8;
 
-/// Who asks for a backup. The default is somebody who has the repository and no cluster.
+/// The context in which a name is resolved. The default has only the repository, and no cluster.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Asker<'a> {
-    /// The cluster whose present names count.
+    /// The cluster in which to look up the current names of volumes.
     pub mds: Option<&'a MdsClient>,
     /// Confines the answers to this tenant of that cluster.
     pub tenant: Option<&'a str>,
@@ -46,7 +48,7 @@ pub struct Asker<'a> {
 pub struct ListedBackup {
     /// What the catalog says.
     pub key: BackupKey,
-    /// `None` if it is damaged itself.
+    /// The backup's index, or `None` if the index is damaged.
     pub index: Option<Index>,
     /// Whether the index is damaged, or somebody has found damage in the blocks.
     pub is_damaged: bool,
@@ -113,7 +115,7 @@ impl Repository {
 }
 
 impl RepoError {
-    /// Whether the cluster has failed to say what a name means, and not the repository.
+    /// Whether the error came from the cluster's lookup of a name, rather than from the repository.
     pub fn is_of_cluster(&self) -> bool {
         self.source.as_ref().is_some_and(|source| source.is::<MdsCallError>())
     }
@@ -138,7 +140,7 @@ impl<'a> Tenant<'a> {
         Ok(Self { cluster, name, former_removed_unix_ms: found.former_removed_unix_ms })
     }
 
-    /// Whether a backup is from the time when the name was another tenant's.
+    /// Whether a backup was made for an earlier tenant that had the same name.
     fn came_after(self, key: &BackupKey) -> bool {
         key.disk.cluster == self.cluster
             && self.former_removed_unix_ms.is_some_and(|then| key.snapshot_unix_ms <= then)
@@ -191,8 +193,8 @@ impl Namesakes {
         present.chain(self.others.iter().map(|key| key.disk)).collect()
     }
 
-    /// Whether a user takes them all for one volume. A restored volume succeeds its origin of the
-    /// same name, unless that lives on and was backed up since.
+    /// Whether all these volumes count as one. A restored volume continues its origin of the same
+    /// name, unless the origin was backed up again after the restore.
     fn are_one(&self) -> bool {
         let is_one = match &self.present {
             None => self.others.len() <= 1,
@@ -258,7 +260,7 @@ impl<'a> Resolver<'a> {
         let volumes = self.namesakes(name).await?;
         let disks = volumes.disks();
         match by_id.pop() {
-            // A name such as db01.
+            // A volume name such as db01 is also a valid start of a hexadecimal id.
             Some(_) if !disks.is_empty() => Err(unclear(
                 "it is both a volume and the start of a backup's id; use the whole id or the \
                  disk id; see: ogee backup ls",
@@ -388,7 +390,8 @@ impl<'a> Resolver<'a> {
             let mut entries =
                 self.repo.entries(&Scope::Volume(*disk), Start::Newest, limit).await?;
             entries.retain(|entry| entry.key.disk == *disk);
-            // Nobody asked for a parent, and it does not match the VM's other disks.
+            // Rank backups that were made only as a clone's parent last. Nobody asked for them, and
+            // they do not match the VM's other disks.
             entries.sort_by_key(|entry| {
                 (entry.key.reason == BackupReason::Parent, Reverse(entry.credible_unix_ms()))
             });
@@ -409,7 +412,7 @@ impl<'a> Resolver<'a> {
         Err(self.missing(text))
     }
 
-    /// Follows a link. To a tenant, the backup of another is nothing.
+    /// Follows a link. For a tenant, other tenants' backups appear not to exist.
     async fn follow(&self, key: &BackupKey) -> Result<Linked> {
         let linked = self.repo.follow(key).await?;
         let is_visible = match (&linked, self.tenant) {
@@ -424,8 +427,8 @@ impl<'a> Resolver<'a> {
         Ok(if is_visible { linked } else { Linked::Nothing })
     }
 
-    /// A tenant has the backups made in its folder. Of another cluster's, it has only those of a
-    /// volume that was restored into this one: under the same name, or with the same disk id.
+    /// A tenant may see the backups made in its folder. Backups of another cluster are visible only
+    /// if their volume was restored into this one, under the same name or with the same disk id.
     async fn may_see(&self, index: &Index) -> Result<bool> {
         let Some(tenant) = self.tenant else { return Ok(true) };
         if index.tenant() != Some(tenant.name) || tenant.came_after(&index.key()) {
@@ -482,7 +485,7 @@ impl<'a> Resolver<'a> {
                 let entries = self.repo.entries(scope, start, count).await?;
                 keys.extend(entries.iter().map(|entry| entry.key));
             }
-            // These are the oldest, so the listing ends without reading them.
+            // Drop an earlier tenant's backups. They are the oldest, so the listing ends there.
             keys.retain(|key| self.tenant.is_none_or(|tenant| !tenant.came_after(key)));
             keys.sort_by_cached_key(BackupKey::to_string);
             keys.truncate(count);

@@ -1,10 +1,11 @@
 //! A run, that is, a backup in progress: its record, deduplication and publishing.
 //!
-//! States: open (its record exists) -> published (its index exists) or abandoned (garbage
-//! collection wrote a tombstone under the index key). One create-if-absent of that key decides, so
-//! a run that stalled for a week cannot publish collected blocks. Invariant: a run refers only to
-//! its own blocks and those of its bases and adopted runs, and names both in its record before it
-//! reads them. The argument is in `docs/internals/formats/backup.md`.
+//! A run is open while its record exists. It is published when it writes its index, or abandoned
+//! when garbage collection writes a tombstone under the index key. Both create that key only if it
+//! is absent, so a run that stalled for a week cannot publish blocks that were collected.
+//! Invariant: a run refers only to its own blocks and to those of its bases and adopted runs, and
+//! lists both in its record before it reads them. The proof is in
+//! `docs/internals/formats/backup.md`.
 //!
 //! A failed run leaves its record and blocks. The volume's next backup adopts them, or they are
 //! collected. A run overwrites nothing, and succeeds with keys that may not delete.
@@ -30,9 +31,9 @@ use std::time::Duration;
 
 /// Blocks of other backups that a backup indexes for deduplication: about 200 MiB of memory.
 const BACKUP_KNOWN_BLOCKS_MAX: usize = 2 << 20;
-/// The latest backups of other volumes in which a volume without relatives looks for equal blocks.
+/// If a volume has no related backup, it is deduplicated against this many of the newest backups.
 const BACKUP_OUTSIDERS_MAX: usize = 8;
-/// Dead runs whose blocks one backup reuses.
+/// The most interrupted runs whose blocks one backup reuses.
 const BACKUP_ADOPTED_MAX: usize = 16;
 /// Interval between the heartbeats of a backup run.
 const BACKUP_RUN_REFRESH: Duration = Duration::from_secs(30);
@@ -95,7 +96,7 @@ impl Run {
                 adopted: earlier.open.iter().map(|run| run.id.0).collect(),
             };
             let json = serde_json::to_vec(&record).expect("a record is text and numbers");
-            // An existing record is from our own put whose reply was lost.
+            // If the record already exists, it is from our own request whose reply was lost.
             repo.backend.create(&target.record(), json).await?;
             repo.backend.settle().await?;
             let mut this = Self {
@@ -120,8 +121,9 @@ impl Run {
         self.record.target.id
     }
 
-    /// Learns the blocks of the now protected bases, and returns the intact bases. Skips bases that
-    /// were removed before they were protected, and the unreadable parts of damaged ones.
+    /// Adds the blocks of the bases, which the run's record now protects, to the deduplication
+    /// table. Returns the intact bases. Skips bases that were removed before the record was
+    /// written, and the unreadable parts of damaged ones.
     async fn learn_bases(&self) -> Result<Vec<Index>> {
         let mut whole = Vec::new();
         for base in &self.record.bases {
@@ -156,10 +158,11 @@ impl Run {
         }
     }
 
-    /// Learns the blocks of an interrupted run, unless it has since published or been abandoned.
+    /// Adds the blocks of an interrupted run to the deduplication table, unless that run has since
+    /// been published or abandoned.
     async fn learn_adopted(&self, run: &BackupKey) -> Result<()> {
         let backend = &self.repo.backend;
-        // A run without index and record has published, and its backup is removed.
+        // If the run has neither an index nor a record, it was published and its backup removed.
         if self.repo.has_index(run.id).await? || !backend.exists(&run.record()).await? {
             return Ok(());
         }
@@ -170,8 +173,8 @@ impl Run {
 
     /// Stores a block unless it is all zeros or already stored, and returns its reference.
     ///
-    /// Of concurrent calls with equal content, one stores it, and the others return at once. So the
-    /// run may publish only if every call has succeeded.
+    /// If concurrent calls have equal content, one stores it and the others return without waiting.
+    /// The run may therefore publish only if every call has succeeded.
     pub(crate) fn store<'a>(
         self: &'a Arc<Self>,
         content: Bytes,
@@ -188,13 +191,14 @@ impl Run {
                     PackedBlock::Known(block) => block,
                     PackedBlock::New(block, object) => break (block, object),
                 };
-                // A dead run's block may be torn, and a base's may have decayed. We have the
-                // content, so we store it again if it cannot be read back, for whatever reason.
+                // Verify another run's block before reusing it: an interrupted run's block may be
+                // torn, and a base's may be corrupt. We have the content, so on any error we store
+                // it again.
                 let is_own = known.run == self.id().0;
                 if is_own || self.repo.check_block(known, len).await.is_ok() {
                     return Ok(known);
                 }
-                // Only `start` learns blocks of other runs, so the second round is the last.
+                // Only `start` adds blocks of other runs, so the loop repeats at most once.
                 self.known.lock().remove(&known.address);
             };
             if self.known.lock().insert(block.address, block.run) == Some(block.run) {
@@ -264,7 +268,7 @@ impl Run {
             let key = index_key(self.id());
             backend.settle().await?;
             let object = encode_index(&self.repo.codec, &key, Some(index));
-            // The existing object may be from our own put whose reply was lost.
+            // An existing object may be from our own request whose reply was lost.
             if !backend.create(&key, object).await?
                 && self.repo.index(self.id()).await?.as_ref() != Some(index)
             {
@@ -292,12 +296,12 @@ pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     bytes.chunks(ZEROS.len()).all(|c| c == &ZEROS[..c.len()])
 }
 
-/// The runs of a volume before a new one. Those of later snapshots do not count, so neither do
+/// The runs of a volume that precede a new run. Runs of later snapshots are ignored, and so are
 /// objects that are dated in the future.
 struct EarlierRuns {
-    /// The last one that published.
+    /// The newest published run.
     published: Option<BackupKey>,
-    /// Those after it that are interrupted or still running.
+    /// The runs after `published` that were interrupted or are still running.
     open: Vec<BackupKey>,
     /// The highest generation among them all; 0 if there are none.
     generation: u64,
@@ -310,13 +314,14 @@ impl EarlierRuns {
         let start = Start::At(source.snapshot_unix_ms).text();
         let mut open = Vec::new();
         for record in repo.entries_in(&folder, &start, BACKUP_ADOPTED_MAX).await? {
-            // Append-only keys leave the records of all finished runs.
+            // Stop at the published run. With append-only credentials, the records of all finished
+            // runs remain.
             if Some(record.key) <= published {
                 break;
             }
             match repo.published(record.key.id).await {
                 Ok(IndexSlot::Gone) => open.push(record.key),
-                // It died before it wrote its links.
+                // The run published its index, but died before it wrote its catalog links.
                 Ok(IndexSlot::Index(index)) => {
                     repo.link(&index).await?;
                     published = Some(record.key);

@@ -56,11 +56,12 @@ use tokio::task::JoinSet;
 
 /// An attempt of an S3 request ends after this long without progress.
 const S3_STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Fewer bytes are not progress, so that a server cannot hold a request by a trickle.
+/// Fewer bytes do not count as progress, so that a server cannot keep a request open by trickling.
 const S3_PROGRESS_BYTES: u64 = 1024;
 /// How often an attempt looks for progress.
 const S3_PROGRESS_POLL: Duration = Duration::from_secs(1);
-/// Reads of at most this many bytes pass the window. They are leaves, for which many blocks wait.
+/// Reads of at most this many bytes bypass the transfer window. They are leaves, for which many
+/// blocks are waiting.
 const S3_SMALL_READ_BYTES: usize = 64 << 10;
 /// An S3 request fails after this much time without progress, summed over its attempts and pauses.
 const S3_CALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -134,7 +135,7 @@ pub(crate) struct S3Backend {
 /// What a backend and its clones have learnt about their bucket.
 #[derive(Debug, Default)]
 struct BucketFacts {
-    /// An answer has named a version.
+    /// Set once any response has included a version id.
     has_versions: AtomicBool,
     is_versioned: OnceCell<bool>,
     rule_without_versions: OnceCell<CreateRule>,
@@ -158,7 +159,7 @@ struct Stored {
 struct Fetched {
     object: Vec<u8>,
     version: Option<String>,
-    /// It is labelled with [`FIRST_VERSION_WINS`], so it may be from a create that lost.
+    /// Whether it has the [`FIRST_VERSION_WINS`] label, so that it may be from a create that lost.
     is_labelled: bool,
 }
 
@@ -178,7 +179,7 @@ struct Page {
     next: Option<String>,
 }
 
-/// The way to one server, which all tasks of the process share.
+/// The transfer windows for one server, which all tasks of the process share.
 #[derive(Debug, Default)]
 struct ServerPath {
     uploads: TransferWindow,
@@ -198,7 +199,7 @@ impl ServerPath {
     }
 }
 
-/// A server that says this is the right one, and worth waiting for.
+/// The reason for a "busy" response, which shows that the address is right and retries are useful.
 const BUSY: &str = "the server is busy, after all retries";
 const STALLED: &str = "the request timed out, after all retries";
 
@@ -218,7 +219,8 @@ impl S3Backend {
             .retry_config(RetryConfig::disabled())
             .timeout_config(TimeoutConfig::disabled())
             .stalled_stream_protection(StalledStreamProtectionConfig::disabled())
-            // A locked bucket demands a checksum with each put. Reads are proved by their content.
+            // A bucket with Object Lock requires a checksum with each put. Reads need none, because
+            // we verify their content.
             .request_checksum_calculation(RequestChecksumCalculation::WhenSupported)
             .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
             .http_client(http::client(options, clock.clone())?);
@@ -231,7 +233,7 @@ impl S3Backend {
         Ok(Self { client, bucket, prefix, retry_policy, path, requester, clock, facts })
     }
 
-    /// Makes one attempt. It is no error that these credentials have created the bucket before.
+    /// Creates the bucket, without retries. Succeeds if these credentials have created it before.
     pub(crate) async fn create_bucket(&self) -> Result<()> {
         use aws_sdk_s3::types::{BucketLocationConstraint, CreateBucketConfiguration};
         // Amazon refuses a request that names the default region.
@@ -284,7 +286,7 @@ impl S3Backend {
         let upload = |how| {
             in_own_task("write", key, self.clone().upload(key.to_owned(), object.into(), how))
         };
-        // All versions of a block have the same content.
+        // Blocks need no check for the first version, because all their versions are identical.
         if rule == CreateRule::ServerRefuses || key.starts_with(BLOCKS) {
             return Ok(upload(Put::IfAbsent).await?.is_some());
         }
@@ -306,8 +308,9 @@ impl S3Backend {
         }
         let is_unanswered = AtomicBool::new(false);
         let attempt = || async {
-            // The last put may have arrived. Also, a server may refuse before it has read the body,
-            // and reset the connection (SeaweedFS and MinIO do). That can destroy every refusal.
+            // After an unanswered put, check whether the object exists: the put may have arrived.
+            // Also, SeaweedFS and MinIO can refuse a put before reading its body and reset the
+            // connection, so that we might never see the refusal.
             if is_unanswered.swap(false, Relaxed) && self.is_listed(key).await.unwrap_or(false) {
                 return Ok(None);
             }
@@ -324,7 +327,8 @@ impl S3Backend {
         Ok(stored)
     }
 
-    /// Whether one attempt finds the object. A key sorts before all keys that start with it.
+    /// Checks for the object with one listing request. The first page suffices, because a key sorts
+    /// before all other keys that start with it.
     async fn is_listed(&self, key: &str) -> Result<bool> {
         let page = self.page_once(&PageQuery { prefix: key, ..PageQuery::default() }).await?;
         if page.objects.is_empty() && page.next.is_some() {
@@ -408,8 +412,9 @@ impl S3Backend {
         Ok(!view.of(&history).is_empty() || self.redated(&history, view).await?.is_some())
     }
 
-    /// The oldest version of an object that `view` lacks, if it may only seem younger than it is.
-    /// On the servers that need labels, that includes indexes: see [`S3Backend::lock_moves_date`].
+    /// The oldest version of an object that `view` lacks, if its date may be later than its real
+    /// creation. On servers that need labels, this includes indexes: see
+    /// [`S3Backend::lock_moves_date`].
     async fn redated<'a>(
         &self,
         history: &'a [ObjectVersion],
@@ -426,7 +431,7 @@ impl S3Backend {
         let key = &version.key;
         let attempt = || async {
             self.traffic().reads += 1;
-            // Unlike a HEAD, a GET says why it fails. Its body is dropped.
+            // Use GET and drop the body, because a failed HEAD does not say why it failed.
             let get = self.client.get_object().bucket(&self.bucket).key(self.name(key));
             let answer = get.set_version_id(version.id.clone()).send().await;
             Ok(has_label(&answer.map_err(|e| failed("read", key, e))?))
@@ -438,7 +443,8 @@ impl S3Backend {
         Ok(self.create_rule().await? == CreateRule::FirstVersionWins)
     }
 
-    /// radosgw 16 dates a version anew when its lock is set. Its create rule gives it away.
+    /// radosgw 16 resets a version's date when its lock is set. We recognise that server by its
+    /// create rule.
     pub(crate) async fn lock_moves_date(&self, key: &str) -> Result<bool> {
         let is_found_anyway = is_timeless(key) || key.starts_with(INDEXES);
         Ok(!is_found_anyway && self.create_rule().await? == CreateRule::FirstVersionWins)
@@ -562,7 +568,8 @@ impl S3Backend {
             if page.next.is_none() {
                 break;
             }
-            // A short page that is not the last has met many delete markers.
+            // If a short page is not the last, the server met many delete markers. Ask for full
+            // pages from now on.
             query = PageQuery { prefix: query.prefix, token: page.next, ..PageQuery::default() };
         }
         Ok(found)
@@ -718,7 +725,8 @@ where
         (_, None) if matches!(error, SdkError::ConstructionFailure(_)) => {
             (K::Failure, "invalid request")
         }
-        // This is an outage too: guests and tasks must outwait a certificate that has expired.
+        // Treat this as an outage, so that guests and tasks wait until an expired certificate is
+        // renewed.
         (_, None) if http::is_untrusted(&error) => {
             (K::Unavailable, "the server's certificate is not trusted; check --ca and --endpoint")
         }

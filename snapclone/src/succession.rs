@@ -1,4 +1,5 @@
-//! Makes exactly one backup from a series of runs, each taking over from an owner presumed dead.
+//! Ensures that a task makes exactly one backup, even if several runs work on it because new owners
+//! take over from owners that are presumed dead.
 //!
 //! The owner records each run when it opens ([`RunGuard::opened`]), durably and fenced against
 //! earlier owners. Before its own run publishes ([`RunGuard::publishes`]), it stops all earlier
@@ -73,9 +74,9 @@ pub fn bury<'a>(
     })
 }
 
-/// Deletes the records of `runs`, so that collection need not wait for them to time out. Call
-/// [`bury`] first: the tombstone keeps other runs from adopting blocks that are now unprotected.
-/// Append-only keys leave the records to the collection.
+/// Deletes the records of `runs`, so that garbage collection need not wait for them to time out.
+/// Call [`bury`] first, because the tombstone keeps other runs from adopting blocks that are now
+/// unprotected. With append-only credentials, the records stay until garbage collection.
 pub async fn forget(repo: &Repository, runs: &[BackupKey]) -> Result<()> {
     for key in runs {
         repo.backend.tidy(&key.record()).await?;

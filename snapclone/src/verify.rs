@@ -82,7 +82,7 @@ pub async fn verify(
         let mut reads = stream::iter(chosen).map(read).buffer_unordered(BACKUP_BLOCKS_PARALLEL);
         let mut skipped_bytes = leaf_bytes(index, leaf);
         while let Some((len, result)) = reads.next().await {
-            // A task that reported only whole leaves would seem stuck on a thin link.
+            // Report progress per block. Per leaf, the task would seem stuck on a slow link.
             progress(u64::from(len));
             skipped_bytes -= u64::from(len);
             report.blocks += 1;
@@ -115,7 +115,7 @@ pub struct CompareReport {
 
 /// Compares a device with every `sample`th block of a backup (1 means all), up to the backup's
 /// size. Calls `progress` with the number of newly completed bytes. A difference is not an error:
-/// it is in the report. The restore test restore uses this to check a restored volume.
+/// it is in the report. A test restore uses this to check the restored volume.
 ///
 /// Invariants: each compared block is checked against its content address, and the addresses
 /// against the Merkle root, so no leaf is trusted blindly. Zeros in the backup must read as zeros.

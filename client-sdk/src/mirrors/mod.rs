@@ -19,16 +19,16 @@ use ogee_proto::mds as m;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Each question makes the MDS check all selected volumes.
+/// The polling interval of a wait. Each poll makes the MDS check all selected volumes.
 const ASK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A mirrored volume, as this site knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct MirrorInfo {
-    /// Its path here.
+    /// The volume's path at this site.
     pub volume: String,
-    /// Its id here.
+    /// The volume's id at this site.
     pub volume_id: u64,
     /// The disk id that it has wherever it is primary.
     pub disk_id: String,
@@ -38,13 +38,13 @@ pub struct MirrorInfo {
     pub policy: String,
     /// Volumes with the same group and peer share their syncs. 16 hexadecimal digits.
     pub group: String,
-    /// What it is here.
+    /// The volume's role at this site.
     pub role: MirrorRole,
-    /// What it was at the other site, when that was last heard.
+    /// The volume's role at the other site, as of the last contact.
     pub peer_role: MirrorRole,
-    /// How it is doing.
+    /// The state of the mirror.
     pub state: MirrorState,
-    /// For people: what is wrong, and what to type. May be empty.
+    /// A human-readable description of what is wrong and which command to run. May be empty.
     pub detail: String,
     /// The time between syncs.
     pub interval_seconds: u32,
@@ -103,7 +103,7 @@ pub struct MirrorSyncStats {
     pub data_bytes: u64,
     /// What they took on the link.
     pub wire_bytes: u64,
-    /// How long it took.
+    /// The duration of the sync in milliseconds.
     pub millis: u64,
 }
 
@@ -138,7 +138,7 @@ impl MirrorInfo {
     }
 }
 
-/// Which mirrored volumes a call means. A volume must meet every condition. Without any, or with an
+/// Selects mirrored volumes. A volume must meet every condition. With no condition, or with an
 /// empty name, the call fails with [`ErrorKind::InvalidArgument`].
 #[derive(Debug, Clone, Default, serde::Deserialize, utoipa::ToSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -151,7 +151,7 @@ pub struct MirrorSelection {
 }
 
 impl MirrorSelection {
-    /// No condition yet.
+    /// A selection without conditions.
     pub fn new() -> Self {
         Self::default()
     }
@@ -162,19 +162,19 @@ impl MirrorSelection {
         self
     }
 
-    /// It is one of these volumes, or below one of these folders.
+    /// Selects these volumes, and the volumes below these folders.
     pub fn paths(mut self, paths: impl IntoIterator<Item: Into<Selector>>) -> Self {
         self.paths.extend(paths.into_iter().map(Into::into));
         self
     }
 
-    /// It is mirrored to or from this peer.
+    /// Selects the volumes that are mirrored to or from this peer.
     pub fn peer<'a>(mut self, peer: impl Into<Option<&'a str>>) -> Self {
         self.peer = peer.into().map(str::to_owned);
         self
     }
 
-    /// The source's policy of this name mirrors it.
+    /// Selects the volumes that the source site's policy with this name mirrors.
     pub fn policy<'a>(mut self, policy: impl Into<Option<&'a str>>) -> Self {
         self.policy = policy.into().map(str::to_owned);
         self
@@ -207,15 +207,15 @@ pub enum MirrorAction {
     Promote,
     /// Makes primaries read-only. With `force`, it takes them from their clients.
     Demote,
-    /// Lets the peer's content replace that of demoted volumes, and of secondaries that are known
-    /// to differ. Theirs stays as a snapshot. With `force`, it copies all data, known to differ or
-    /// not.
+    /// Replaces the content of demoted volumes, and of secondaries that are known to differ, with
+    /// the peer's. The former content is kept as a snapshot. With `force`, it copies all data,
+    /// whether or not it is known to differ.
     Resync,
-    /// Has a sync begin now, and waits for it. On either site.
+    /// Starts a sync now, and waits for it. Works at either site.
     Sync,
     /// Clones the last whole sync of secondaries. The clones have disk ids of their own.
     Rehearse,
-    /// Makes them ordinary volumes. A mirror that has not ended needs `force`.
+    /// Turns the volumes into ordinary, unmirrored ones. A mirror that has not ended needs `force`.
     Stop,
     /// Compares secondaries with their sources, and waits for the end. It changes no data.
     /// Differences are not an error, so check each [`MirrorInfo::verification`].
@@ -296,8 +296,8 @@ impl MirrorOptions {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct MirrorChange {
-    /// As it was just before, so its lag is what a forced promotion has lost. After a verification,
-    /// it has the result.
+    /// The mirror just before the action, so its lag is what a forced promotion has lost. After a
+    /// verification, it contains the result.
     pub mirror: MirrorInfo,
     /// Why nothing was done to it. A demotion or promotion also lists the volumes that stay behind
     /// because they have no mirror. Of those, `mirror` has only the path.
@@ -369,10 +369,11 @@ impl Client {
         Ok(found.into_iter().take(limit).map(MirrorInfo::of).collect())
     }
 
-    /// Promotes, demotes, rehearses and so on, and waits for the other site if it must. It checks
-    /// all volumes first, and then changes each group in one step. If it is interrupted, repeat it:
-    /// the cluster does not continue with a promotion that nobody waits for. Check each
-    /// [`MirrorChange::skipped`]: a volume without a whole sync does not hold up the others.
+    /// Applies `action` to the selected mirrors, and waits for the other site if necessary. It
+    /// checks all volumes first, and then changes each group atomically. If the call is
+    /// interrupted, repeat it, because the cluster does not continue a promotion by itself. Check
+    /// each [`MirrorChange::skipped`]: a volume without a complete sync is skipped, and does not
+    /// block the others.
     ///
     /// # Errors
     /// [`ErrorKind::InUse`] if a mirror's state does not allow it; [`ErrorKind::Attached`];
@@ -434,7 +435,8 @@ impl Client {
             |kind, why: &str| Err(Error::new(kind, format!("end rehearsal {name:?}: {why}")));
         let labelled = ListOptions::new().labels([(REHEARSAL_LABEL, name)]);
         let mut clones = self.list_volumes(&labelled).await?.volumes;
-        // The other site chooses the labels of a mirrored volume.
+        // Do not trust the label alone, because the other site controls the labels of a mirrored
+        // volume.
         clones.retain(|clone| {
             let folder = clone.path.split('/').nth(usize::from(!clone.tenant.is_empty()));
             folder == Some(name) && clone.mirror_role.is_none()

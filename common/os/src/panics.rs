@@ -1,8 +1,9 @@
 //! Makes a panic stop a daemon.
 //!
-//! By default a panic ends only its task or thread. Our locks do not poison, so the others would go
-//! on with half-changed state. A crash is safe at any moment, and systemd restarts the daemon.
-//! Invariant: only the `ogee` program calls this. A library must never end its user's process.
+//! By default a panic ends only its task or thread. Our locks do not poison, so other threads would
+//! continue with half-changed state. A crash is safe at any moment, and systemd restarts the
+//! daemon. Invariant: only the `ogee` program calls this, because a library must never abort its
+//! user's process.
 
 use std::thread::{self, Thread};
 
@@ -11,7 +12,7 @@ pub fn abort_on_panic() {
     abort_on_panic_unless(|_| false);
 }
 
-/// Like [`abort_on_panic`], but a thread that `is_contained` unwinds as usual.
+/// Like [`abort_on_panic`], but threads for which `is_contained` returns true unwind as usual.
 pub fn abort_on_panic_unless(is_contained: fn(&Thread) -> bool) {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

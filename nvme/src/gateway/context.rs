@@ -9,9 +9,10 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
 
-/// Before the first repetition of a call to the MDS.
+/// The pause before the first retry of a call to the MDS.
 pub(super) const RETRY_PAUSE_MIN: Duration = Duration::from_millis(50);
-/// Calls of each kind, so that thousands of exports do not flood the MDS at a start or a failover.
+/// The most concurrent calls of each kind, so that thousands of exports do not flood the MDS at
+/// startup or in a failover.
 const CALLS_PARALLEL: usize = 16;
 
 pub(super) struct GatewayContext {
@@ -26,7 +27,7 @@ pub(super) struct GatewayContext {
     pub(super) answered: Mutex<Option<Instant>>,
     pub(super) takeovers: AtomicU64,
     pub(super) plain_attaches: Semaphore,
-    /// Apart from the others, because a key command may hang.
+    /// A separate limit, because a key command may hang and must not block unencrypted volumes.
     pub(super) encrypted_attaches: Semaphore,
     pub(super) passive_checks: Semaphore,
     pub(super) size_queries: Semaphore,
@@ -52,7 +53,7 @@ impl GatewayContext {
         self.answered.lock().is_some_and(|at| at.elapsed() < within)
     }
 
-    /// Has the state of this export sent to the MDS soon.
+    /// Schedules this export's state for the next report to the MDS.
     pub(super) fn report(&self, export: NvmeExportId) {
         self.changed.lock().insert(export);
         self.news.notify_one();

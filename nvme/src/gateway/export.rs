@@ -1,8 +1,8 @@
 //! One export on this gateway: its subsystem, its hosts, and what the MDS is told about it.
 //!
-//! Invariants: a spec's new hosts get in, and its revision is reported, only when no write of a
-//! removed host can land in the present ownership period. A reported size is one that the subsystem
-//! has.
+//! Invariants: the hosts that a new spec adds are admitted, and its revision is reported, only once
+//! no write of a removed host can still be applied in the current ownership period. The size
+//! reported to the MDS never exceeds the subsystem's size.
 
 use super::context::GatewayContext;
 use super::size;
@@ -35,7 +35,7 @@ pub enum NvmeExportPhase {
     Passive,
     /// It is attaching the volume, or has withdrawn its path until IO is possible.
     Starting,
-    /// It cannot serve, or could not if it had to.
+    /// It cannot serve the export, or, as a passive gateway, could not take it over.
     Failing,
 }
 
@@ -66,7 +66,7 @@ pub struct NvmeExportStatus {
     pub state: NvmeExportPhase,
     /// The hosts that are connected to this gateway.
     pub hosts: Vec<Nqn>,
-    /// How many gateways have it.
+    /// The number of gateways that offer the export.
     pub paths: usize,
     /// Why the state is failing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -84,7 +84,7 @@ pub(super) struct HolderState {
     /// Why the last attempt to open the volume failed.
     pub(super) open_error: Option<String>,
     pub(super) is_cut_off: bool,
-    /// Why its IO waits, if another gateway may do better.
+    /// Why the volume's IO is stalled, if another gateway might be able to serve it.
     pub(super) stall: Option<&'static str>,
 }
 
@@ -95,9 +95,9 @@ impl HolderState {
     }
 }
 
-/// What the subsystem was last told.
+/// The configuration that was last applied to the subsystem.
 struct AppliedSpec {
-    /// Of the last spec that is wholly in force.
+    /// The revision of the last spec that is fully in effect.
     revision: u64,
     host_ids: HostIds,
     config: SubsystemConfig,
@@ -148,7 +148,7 @@ impl Export {
 
     /// Waits until the spec meets the condition.
     pub(super) async fn until(&self, is_met: impl Fn(&ExportSpec) -> bool) {
-        // The sender is ours, so this cannot fail.
+        // This cannot fail, because `self` owns the sender.
         let _ = self.spec.subscribe().wait_for(|spec| is_met(spec)).await;
     }
 
@@ -211,7 +211,7 @@ impl Export {
         }
     }
 
-    /// Applies the spec, but lets only these of its hosts in.
+    /// Applies the spec, but admits only the hosts in `host_ids`.
     fn apply(&self, spec: &ExportSpec, host_ids: HostIds) {
         let mut applied = self.applied.lock();
         let mut config = spec.subsystem.clone();
@@ -223,8 +223,8 @@ impl Export {
         self.context.report(self.id);
     }
 
-    /// Waits until no write of an ended controller can land, or the ownership period is over. In
-    /// that case the MDS waits for its fence.
+    /// Waits until no write of a disconnected controller can still be applied, or until the
+    /// ownership period is over. In the latter case the MDS waits for the fence instead.
     async fn settle(&self) {
         self.subsystem.drained().await;
         loop {
@@ -240,7 +240,8 @@ impl Export {
         let state = self.holder();
         let hosts = self.subsystem.hosts();
         let applied = self.applied.lock();
-        // Until this owner is anchored, its predecessor may tell a host less.
+        // Report no size until this owner is anchored, because until then the previous owner may
+        // still tell a host a smaller size.
         let is_active = state.serving == NvmeServing::Active;
         let mut problem = state.problem().unwrap_or_default();
         problem.truncate(problem.floor_char_boundary(PROBLEM_BYTES_MAX));

@@ -7,9 +7,10 @@
 //!     └─────────────────────┴───────────────────────┴────────────────┘  the holder changes
 //! ```
 //!
-//! Invariants: an ownership period serves one attach, and is never used again. A snapshot has no
-//! owner, so every gateway serves it. A problem is reported for as long as it lasts, also by a
-//! passive gateway. Otherwise the MDS would move the volume back and forth.
+//! Invariants: each ownership period uses one attach, and is never resumed once it has ended. A
+//! snapshot has no owner, so every gateway serves it. A problem is reported for as long as it
+//! lasts, even by a passive gateway, because otherwise the MDS would move the volume back and
+//! forth.
 
 use super::context::RETRY_PAUSE_MIN;
 use super::export::Export;
@@ -28,9 +29,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Between attempts for which a host waits.
+/// The longest pause between attach attempts. It is short because hosts are waiting.
 const ATTACH_PAUSE_MAX: Duration = Duration::from_secs(3);
-/// Between a passive gateway's attempts to open a volume.
+/// The longest pause between a passive gateway's attempts to open a volume.
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// Serves the export until it is removed.
@@ -39,14 +40,15 @@ pub(super) async fn serve(export: Arc<Export>) {
     tokio::select! {
         biased;
         () = export.removed.notified() => {}
-        // Before the ownership periods, so that none begins with the hosts of an older spec.
+        // Poll this branch first, so that no ownership period begins with the hosts of an older
+        // spec.
         never = export.follow_specs() => match never {},
         never = Box::pin(task.follow_holders()) => match never {},
     }
     let last = task.end_holding();
     drop(export);
-    // Usually the MDS has ended the attach already. Recovered metadata may know it without its
-    // export.
+    // The MDS has usually ended the attach already. Detach anyway, because recovered metadata may
+    // contain the attach without its export.
     if let Some(volume) = last
         && let Err(error) = volume.detach().await
     {
@@ -93,7 +95,8 @@ impl ExportTask<'_> {
         }
     }
 
-    /// Returns if the attach is refused permanently, or ends.
+    /// Serves the volume as its owner, or monitors it as a passive gateway. Returns when the attach
+    /// ends or is refused permanently.
     async fn take_role(&mut self, holder: Option<NonZeroU64>) {
         let export = self.export;
         let spec = export.spec();
@@ -109,7 +112,8 @@ impl ExportTask<'_> {
             false => &export.context.encrypted_attaches,
         };
         let Some(volume) = open(export, holder, turns, ATTACH_PAUSE_MAX).await else { return };
-        // A handle of its own would have its own connections to the chunkservers.
+        // Share this thread's session. A separate handle would open its own chunkserver
+        // connections.
         let volume = volume.for_thread();
         self.attached = Some(volume.clone());
         tokio::select! {
@@ -167,7 +171,8 @@ async fn serve_volume(export: &Export, volume: &Volume) {
     }
 }
 
-/// Finds a missing key before a failover needs it, and notices when a problem is over.
+/// Test-opens the volume on a passive gateway, to detect a missing encryption key before a failover
+/// needs it, and to notice when an earlier error has cleared.
 async fn check_as_passive(export: &Export) -> Infallible {
     loop {
         let spec = export.spec();
@@ -184,8 +189,8 @@ async fn check_as_passive(export: &Export) -> Infallible {
     }
 }
 
-/// Opens the volume for an ownership period, or else read-only. Keeps trying, unless the ownership
-/// period is over.
+/// Attaches the volume as `holder`, or read-only if there is none. Retries until it succeeds, but
+/// returns `None` if the MDS says that `holder` no longer has the volume.
 async fn open(
     export: &Export,
     holder: Option<NonZeroU64>,

@@ -8,9 +8,9 @@
 //!                                   └ size.rs     what a host may be told
 //! ```
 //!
-//! Invariants: nothing that a host does makes the gateway take a volume. While the MDS is silent,
-//! an owner keeps its volume. One export never waits for another's chunkservers. The rules are in
-//! `docs/internals/nvme-ownership.md`.
+//! Invariants: no action of a host makes the gateway take over a volume. While the MDS is
+//! unreachable, the owning gateway keeps its volume. One export never waits for the chunkservers of
+//! another. The rules are in `docs/internals/nvme-ownership.md`.
 
 mod context;
 mod export;
@@ -42,24 +42,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Changes within this time share a report.
+/// Changes within this time are batched into one report to the MDS.
 const REPORT_DELAY: Duration = Duration::from_millis(10);
-/// The MDS takes requests of up to 1 MiB from a host.
+/// Keeps a report below the 1 MiB that the MDS accepts in a request from a host.
 const STATES_PER_REPORT: usize = 500;
-/// After a failed poll. The MDS gives a gateway up after a few seconds.
+/// The longest pause after a failed poll. It is short because the MDS considers a silent gateway
+/// dead after a few seconds.
 const POLL_PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A gateway that stops waits this long for successors. The MDS moves the rest when it misses us.
-/// Docker and `ogee dev down` kill a process after 10 s.
+/// How long a stopping gateway waits for other gateways to take over its volumes. The MDS moves the
+/// rest once it notices that we are gone. Docker and `ogee dev down` kill a process after 10 s.
 const HAND_OVER_LIMIT: Duration = Duration::from_secs(7);
-/// One that owns nothing only tells the MDS.
+/// The same limit for a gateway that owns no volume, and only has to notify the MDS.
 const FAREWELL_LIMIT: Duration = Duration::from_secs(2);
 const CONTACT_LOST_AFTER: Duration = Duration::from_secs(10);
 const LINK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Who a gateway is.
+/// A gateway's identity and limits.
 #[derive(Debug, Clone)]
 pub struct NvmeGatewayConfig {
-    /// Unique in the cluster, and the same after a restart.
+    /// The gateway's name. It must be unique in the cluster, and stay the same across restarts.
     pub name: String,
     /// Where hosts reach its listener.
     pub addr: SocketAddr,
@@ -67,7 +68,7 @@ pub struct NvmeGatewayConfig {
     pub target: TargetConfig,
 }
 
-/// A gateway's figures since it started.
+/// A gateway's statistics since it started.
 #[derive(Debug)]
 pub struct NvmeGatewayStats {
     /// Whether the MDS has accepted a report in the last 10 s.
@@ -103,7 +104,7 @@ impl ExportTable {
 }
 
 impl NvmeGateway {
-    /// Does nothing until [`NvmeGateway::run`].
+    /// Creates a gateway, which does nothing until [`NvmeGateway::run`] is called.
     pub fn new(cluster: Cluster, config: NvmeGatewayConfig) -> Self {
         Self {
             context: Arc::new(GatewayContext::new(cluster)),
@@ -151,7 +152,7 @@ impl NvmeGateway {
         all.iter().map(|export| export.status()).collect()
     }
 
-    /// Reading them does not affect IO.
+    /// Returns the current statistics. Reading them does not affect IO.
     pub fn stats(&self) -> NvmeGatewayStats {
         NvmeGatewayStats {
             has_mds: self.context.has_heard_mds(CONTACT_LOST_AFTER),
@@ -160,7 +161,8 @@ impl NvmeGateway {
         }
     }
 
-    /// Reports and polls. Returns once a gateway that stops has nothing to hand over.
+    /// Reports to the MDS and applies its changes, in a loop. Returns when the gateway is stopping
+    /// and has no volume left to hand over, or the MDS refuses its report permanently.
     async fn follow_mds(&self) {
         let mut tasks = JoinSet::new();
         let mut report = NvmeGatewayReport {
@@ -206,7 +208,8 @@ impl NvmeGateway {
         }
     }
 
-    /// What does not fit follows in the next reports.
+    /// Fills `report` with the states that the MDS has not yet acknowledged. States that do not fit
+    /// follow in later reports.
     fn fill(&self, report: &mut NvmeGatewayReport, unanswered: &mut BTreeSet<NvmeExportId>) {
         let exports = &self.exports.lock().by_id;
         report.sequence += 1;
@@ -219,8 +222,9 @@ impl NvmeGateway {
         report.states = page.map(|id| exports[id].report()).collect();
     }
 
-    /// `None` if news have ended the wait. They end only that of an empty report, because the MDS
-    /// answers the others at once. So steady news cannot keep all answers away.
+    /// Sends the report and waits for the reply. Returns `None` if a local change interrupts the
+    /// wait. Only the long poll of an empty report can be interrupted; the MDS answers other
+    /// reports at once. A steady stream of changes therefore cannot prevent all replies.
     async fn poll(
         &self,
         report: NvmeGatewayReport,
@@ -235,7 +239,8 @@ impl NvmeGateway {
             }
             tokio::time::sleep(REPORT_DELAY).await;
         };
-        // In a task, because the MDS client takes a cancelled call for a sign of a hung node.
+        // Run the call in its own task so that it is never cancelled, because the MDS client treats
+        // a cancelled call as a sign that the node hangs.
         let mds = self.context.cluster.mds().clone();
         let call = tokio::spawn(async move { mds.poll_nvme_exports(report).await });
         tokio::select! {
@@ -259,7 +264,8 @@ impl NvmeGateway {
                     continue;
                 }
             };
-            // Recovered metadata may give an id to another export, but never an NQN.
+            // Look the export up by NQN. After a metadata recovery, an id may be reused for a
+            // different export, but an NQN never is.
             let nqn = spec.subsystem.nqn.clone();
             if let Some(export) = table.by_nqn.get(&nqn) {
                 export.follow(spec);
@@ -275,8 +281,9 @@ impl NvmeGateway {
             let kept: BTreeSet<_> = all.ids.into_iter().map(NvmeExportId).collect();
             let gone = Vec::from_iter(table.by_id.keys().copied().filter(|id| !kept.contains(id)));
             gone.into_iter().for_each(|id| table.remove(id));
-            // The MDS lists an export that is in doubt after a recovery, but does not send it. Its
-            // hosts may have it mounted, and we do not know who they are, so all must wait.
+            // After a metadata recovery, the MDS lists an export that is in doubt but does not send
+            // its spec. Its hosts may have it mounted, and would disconnect if the discovery log
+            // omitted it. We do not know those hosts, so discovery stays off for everybody.
             if !changes.more && kept.iter().all(|id| table.by_id.contains_key(id)) {
                 self.target.enable_discovery();
             }
@@ -298,7 +305,8 @@ impl NvmeGateway {
         loop {
             tokio::time::sleep(LINK_CHECK_INTERVAL).await;
             let cut = self.context.cluster.cut_copysets();
-            // During a cut, a volume may come to use one of them.
+            // While any copyset is unreachable, notify the exports even if the set is unchanged,
+            // because a volume may have started to use one of those copysets.
             if !cut.is_empty() || !self.context.cut.borrow().is_empty() {
                 self.context.cut.send_replace(cut);
             }

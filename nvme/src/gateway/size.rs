@@ -1,9 +1,9 @@
-//! Finds the size that a host may be told. Linux trusts the path that it has asked last, so a
-//! size that a gateway merely remembers could shrink the disk.
+//! Determines the volume size to report to a host. Linux trusts whichever path it asked last, so a
+//! stale cached size on one gateway could shrink the disk.
 //!
-//! Invariants: the owner tells its own size, once it has confirmed that no successor serves. A
-//! passive gateway asks the MDS, which answers once the owner has that size too. Both ask after the
-//! host has.
+//! Invariants: the owner reports its own size after confirming that no other gateway has taken
+//! over. A passive gateway asks the MDS, which answers once the owner has that size too. Both
+//! checks start after the host's request has arrived.
 
 use super::context::{GatewayContext, RETRY_PAUSE_MIN};
 use crate::SizeCheck;
@@ -23,20 +23,21 @@ struct SizeFinder {
     context: Arc<GatewayContext>,
     export: NvmeExportId,
     served: watch::Receiver<Option<Volume>>,
-    /// How often hosts have asked.
+    /// The number of size requests from hosts so far.
     questions: AtomicU64,
-    /// Locked during a search, so that many questions share the next one.
+    /// The last result. It is locked during a lookup, so that waiting requests share the next one.
     last: Mutex<FoundSize>,
 }
 
 #[derive(Default)]
 struct FoundSize {
-    /// So many came before the search began.
+    /// The number of requests that had arrived before the lookup began, and may use its result.
     questions: u64,
     bytes: u64,
 }
 
-/// For the export of a volume. `served` has the volume while this gateway is its owner.
+/// Creates the size check for the export of a volume. `served` holds the volume while this gateway
+/// is its owner.
 pub(super) fn check(
     context: Arc<GatewayContext>,
     export: NvmeExportId,

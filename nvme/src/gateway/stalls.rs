@@ -1,8 +1,9 @@
-//! Withdraws a path on which IO is stuck, if another path may work. Linux keeps sending to the
-//! first "optimized" path, however often its commands are given back.
+//! Makes a path inaccessible when its IO is stuck and another path may work. Otherwise Linux would
+//! keep using the first "optimized" path, however often its commands expire there.
 //!
-//! Invariants: an owner withdraws only while neither the MDS nor its anchor confirms it. The attach
-//! continues meanwhile, but the connections end, so no old command runs afterwards.
+//! Invariants: an owner withdraws its path only while neither the MDS nor its anchor copyset
+//! confirms its attach. The attach continues meanwhile, but the connections are closed, so that no
+//! old command runs afterwards.
 
 use super::export::Export;
 use ogee_client::{AnyDevice, Volume};
@@ -10,18 +11,20 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// When IO and the MDS have both been silent for this long, an owner may have a successor.
+/// If IO has stalled and the MDS has not answered for this long, another gateway may have taken
+/// over.
 const DOUBT_AFTER: Duration = Duration::from_secs(3);
-/// Enough for an election.
+/// How long to wait for confirmation of the attach. It is enough for a Raft election.
 const CONFIRM_LIMIT: Duration = Duration::from_secs(5);
-/// More than a failover of two replicas takes, and less than the target lets a command wait.
+/// How long IO must stall before we report it. This is longer than a failover with two replicas,
+/// and shorter than the expiry of a command.
 const REPORT_AFTER: Duration = Duration::from_secs(12);
-/// Nobody can tell whether another path of a snapshot is better. So this one rests, and the host
-/// tries.
+/// A snapshot has no owner, so nobody knows whether another path is better. After a stall this
+/// long, withdraw the path for a while so that the host tries the others.
 const SNAPSHOT_STALL_MAX: Duration = Duration::from_secs(10);
 const SNAPSHOT_REST: Duration = Duration::from_secs(10);
 
-/// Serves the volume whenever that is of use. Returns when the attach is over.
+/// Serves the volume, and withdraws the path while its IO is stuck. Returns when the attach ends.
 pub(super) async fn serve_unless_stalled(export: &Export, volume: &Volume) {
     loop {
         export.subsystem.begin_holding(AnyDevice::new(volume.clone()));
@@ -58,7 +61,8 @@ async fn stalled(export: &Export, volume: &Volume) {
         let spec = export.spec();
         let must_withdraw = match spec.disk.snapshot {
             Some(_) => spec.subsystem.paths.len() > 1 && volume.is_stalled(SNAPSHOT_STALL_MAX),
-            // IO that waits for the MDS meets no fence. The confirmation does, and ends the attach.
+            // IO that is waiting for the MDS never reaches a fence, so it would not notice a
+            // takeover. Confirming the attach does, and then ends the attach.
             None => {
                 let stall = stall_reason(volume);
                 export.note(|state| state.stall = stall);
@@ -77,7 +81,7 @@ fn stall_reason(volume: &Volume) -> Option<&'static str> {
     if !volume.is_stalled(REPORT_AFTER) {
         return None;
     }
-    // The replicas within reach may be a minority, or stale.
+    // The reachable replicas may be a minority, or stale.
     if volume.misses_replica() {
         return Some("it reaches only some of the volume's chunkservers; check its network");
     }

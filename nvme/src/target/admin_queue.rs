@@ -1,7 +1,8 @@
-//! An admin queue: properties, the keep-alive timer and events. `crate::admin` has the rest.
+//! An admin queue: properties, the keep-alive timer and events. Other commands are in
+//! `crate::admin`.
 //!
-//! Invariants: the queue never waits for the device. A command that waits for the size holds up no
-//! other.
+//! Invariants: the queue never waits for the device. A command that waits for a size check does not
+//! delay other commands.
 
 use super::authentication::Authentication;
 use super::directory::Directory;
@@ -22,7 +23,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// Added to a host's timeout. While IO completes, Linux may use up the whole timeout itself.
+/// Added to a host's keep-alive timeout, because Linux may use up the whole timeout between two
+/// Keep Alive commands while IO is completing.
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(2);
 /// Ends a silent discovery controller whose host has set no timeout, as the specification advises.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -44,7 +46,7 @@ const CC_ENABLE: u32 = 1;
 const CC_SHUTDOWN: u32 = 0b11 << 14;
 const CSTS_READY: u32 = 1;
 const CSTS_SHUT_DOWN: u32 = 0b10 << 2;
-/// The size of queues; they are contiguous; ready within 15 s; the NVM command set.
+/// The CAP property: maximum queue size, contiguous queues, ready within 15 s, NVM command set.
 const CAPABILITIES: u64 = (QUEUE_ENTRIES_MAX as u64 - 1) | 1 << 16 | 30 << 24 | 1 << 37;
 
 /// What a controller belongs to.
@@ -111,7 +113,8 @@ impl<'a> AdminQueue<'a> {
                     let (sqe, data) = command?;
                     self.take(sqe, data).await?;
                     *controller.active_at.lock() = clock::now();
-                    // A flood of commands must not keep the thread from its IO queues.
+                    // Yield, so that a flood of admin commands cannot starve the IO queues on this
+                    // thread.
                     tokio::task::yield_now().await;
                 }
                 () = silence(controller, timeout) => return Err(ConnectionEnd::KeepAliveTimeout),
@@ -190,7 +193,8 @@ impl<'a> AdminQueue<'a> {
         self.allow_queues();
     }
 
-    /// With `joins`, the controller joins the very ownership period that the view shows.
+    /// Calls `look` with the current state. With `joins`, the controller joins the ownership period
+    /// under the same lock, so it is exactly the period that the host is told about.
     fn with_view<T>(&mut self, joins: bool, look: impl FnOnce(&mut Admin, &View<'_>) -> T) -> T {
         let Scope::Subsystem(subsystem) = self.scope else {
             return look(&mut self.admin, &View::Discovery(&self.discovered));
@@ -235,7 +239,8 @@ impl<'a> AdminQueue<'a> {
         }
     }
 
-    /// A reset or a shutdown is answered when the controller's IO commands are gone.
+    /// Sets the CC property. A reset or shutdown completes only after the controller's IO commands
+    /// have been dropped.
     async fn set_property(&mut self, sqe: &Sqe) -> Result<u64, Status> {
         if property_name(sqe) != (CC, 4) {
             return Err(Status::INVALID_FIELD);

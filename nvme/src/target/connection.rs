@@ -1,8 +1,8 @@
 //! One connection: ICReq, Connect and authentication, then an admin queue or an IO queue.
 //!
-//! Invariants: until a host has passed, its connection changes nothing that others could notice.
-//! An error ends only this connection, and with an admin queue its controller. The commands are
-//! dropped before the host can see the end.
+//! Invariants: until its host has been admitted, a connection changes nothing that other hosts
+//! could notice. An error closes only this connection and, for an admin queue, ends its controller.
+//! Commands are cancelled before the host can see the connection close.
 
 use super::admin_queue::{AdminQueue, Scope};
 use super::authentication::Authentication;
@@ -23,7 +23,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// From the accept until the host has authenticated. Linux waits as long for one admin command.
+/// The time from accepting a connection until its host must have authenticated. It equals Linux's
+/// timeout for one admin command.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_DATA_BYTES: usize = 1024;
 const ANY_CONTROLLER: u16 = 0xffff;
@@ -95,7 +96,7 @@ impl Connect {
     }
 }
 
-/// What a Connect will get, once its host has passed.
+/// The subsystem and controller id that a Connect command gets once its host has authenticated.
 struct Offer {
     subsystem: Arc<SharedSubsystem>,
     secrets: Option<ChapSecrets>,
@@ -161,7 +162,7 @@ pub(super) async fn serve(
             resources.discovery_controllers.begin(source).run(served).await
         }
     };
-    // A connection that was displaced must free its descriptor at once.
+    // A connection that was displaced by a newer one closes at once, to free its descriptor.
     let Some(end) = end else { return };
     connection.report(&end);
     let error = if let ConnectionEnd::Protocol(error) = end { Some(error) } else { None };
@@ -223,7 +224,8 @@ impl<'a> Connection<'a> {
     ) -> Result<SubsystemQueue<'a>, ConnectRefusal> {
         let permit = self.target.resources.admit_queue(self.peer)?;
         let mut state = offer.subsystem.state.lock();
-        // The hosts may have changed since the offer.
+        // Check again, because the host may have been removed or given new secrets during the
+        // handshake.
         if *state.secrets_of(&connect.host)? != offer.secrets {
             return Err(ConnectRefusal::UnknownHost);
         }
@@ -275,7 +277,8 @@ impl<'a> Connection<'a> {
         let mut stats = self.target.resources.stats.lock();
         match end {
             ConnectionEnd::HostLeft | ConnectionEnd::ControllerEnded => return,
-            // This is normal at a start. If it lasts, the MDS is away or status reports an export.
+            // This is normal at startup. If it persists, the MDS is unreachable, or the cluster's
+            // status already reports a problem with an export.
             ConnectionEnd::Refused(ConnectRefusal::DiscoveryNotReady) => return,
             ConnectionEnd::Protocol(_) | ConnectionEnd::Terminated(_) => stats.protocol_errors += 1,
             ConnectionEnd::Refused(_) => stats.connects_refused += 1,
@@ -286,7 +289,7 @@ impl<'a> Connection<'a> {
         }
         drop(stats);
         let Self { peer, names, .. } = self;
-        // A refused host tries again for ever.
+        // Suppress repeated warnings, because a refused host retries indefinitely.
         if is_new_refusal(format!("{peer}{names} {end}")) {
             tracing::warn!(target: "controlpath", %peer, "closed an NVMe connection{names}: {end}");
         }

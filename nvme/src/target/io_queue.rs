@@ -7,10 +7,12 @@
 //! ```
 //!
 //! Invariants:
-//! - The task owns the futures of its commands, so the end of the queue cancels them at once. It
-//!   keeps polling them, whatever the host does: other queues share their connections.
-//! - A command that expires is dropped before the host hears of it.
-//! - Reading pauses only for memory that comes back without further input. So this cannot deadlock.
+//! - The task owns the futures of its commands, so closing the queue cancels them at once. It keeps
+//!   polling them even if the host stalls, because other queues share their connections to the
+//!   chunkservers.
+//! - An expired command is cancelled before its failure is reported to the host.
+//! - The queue stops reading only to wait for memory that is freed without further input, so it
+//!   cannot deadlock.
 
 use super::authentication::{Authentication, AuthenticationStep};
 use super::error::ConnectionEnd;
@@ -38,27 +40,29 @@ use tokio::time::MissedTickBehavior;
 
 /// A queue measures time in ticks, so that a command needs no timer of its own.
 const TICK: Duration = Duration::from_secs(5);
-/// A command goes back to the host after 20 to 25 s. After 30 s, Linux would reset the controller.
+/// A command expires after 20 to 25 s, and fails with a status that makes the host retry it. After
+/// 30 s, Linux would reset the controller.
 const EXPIRY_TICKS: u32 = 5;
-/// All commands of the subsystem that have waited for 5 to 10 s then go back too. Otherwise, in a
-/// long line, each would get its turn only just before it expires, and none might ever complete.
+/// When one command expires, so do all commands of the subsystem that have waited for at least 5 to
+/// 10 s. Otherwise, with a long backlog, each command would start only just before it expires, and
+/// none might ever complete.
 const JOINT_EXPIRY_TICKS: u32 = 2;
-/// A host that moves no byte of a transfer for a minute loses the connection.
+/// Close the connection if a pending transfer makes no progress for a minute.
 const STALL_TICKS: u32 = 12;
-/// More than the headers of all answers that a host may be waiting for.
+/// Room for unsent headers. It exceeds the headers of all responses that can be outstanding.
 const UNSENT_HEADER_BYTES_MAX: usize = 64 << 10;
 /// PDUs that the task takes before it lets the other queues of its thread run.
 const PDUS_PER_TURN: usize = 2 * QUEUE_ENTRIES_MAX as usize;
 
-/// What a command needs memory for. Each has its own allowance, so that reads pass writes that
-/// wait for space.
+/// What a command needs memory for. Each purpose has its own allowance, so that reads can overtake
+/// writes that are waiting for disk space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     /// Data for the host. Unsent bytes count too.
     Read,
-    /// Data that an R2T asks for.
+    /// Write data that the target requests with an R2T (Ready to Transfer) PDU.
     Transfer,
-    /// Data that comes unasked.
+    /// Data that the host sends unsolicited, inside the command capsule.
     Capsule,
 }
 
@@ -98,14 +102,14 @@ pub(super) struct IoQueue<'a> {
     subsystem: &'a SharedSubsystem,
     membership: &'a QueueMembership,
     authentication: &'a Authentication,
-    /// A host may authenticate again. Reading pauses for each step.
+    /// The running step of a re-authentication. The queue reads no PDUs until the step is done.
     authenticating: Option<BoxFuture<'static, AuthenticationStep>>,
     /// Set once the controller has joined an ownership period.
     namespace: Option<Arc<Namespace<'a>>>,
     commands: BTreeMap<u16, Unanswered>,
-    /// By [`Purpose`].
+    /// Indexed by [`Purpose`].
     memory: [Allowance<'a>; 3],
-    /// By [`Purpose`], the ids of the commands that wait for memory, oldest first.
+    /// The ids of the commands that wait for memory, oldest first. Indexed by [`Purpose`].
     waiting: [VecDeque<u16>; 2],
     ready: Vec<Job<'a>>,
     traffic_at_tick: Traffic,
@@ -164,7 +168,8 @@ impl<'a> IoQueue<'a> {
                 }
                 let unsent = self.transport.unsent_bytes();
                 let _ = self.transport.poll_send(cx)?;
-                // Otherwise memory has come back, for which something may be waiting.
+                // Loop again if a command has finished or bytes were sent, because that frees
+                // memory for which another command may be waiting.
                 if self.commands.len() == unanswered && self.transport.unsent_bytes() == unsent {
                     break;
                 }
@@ -185,7 +190,7 @@ impl<'a> IoQueue<'a> {
         }
     }
 
-    /// Takes the PDUs that have arrived, as far as there is room for them.
+    /// Processes up to `pdus_left` of the PDUs that have arrived, while there is memory for them.
     fn receive(
         &mut self,
         cx: &mut Context<'_>,
@@ -218,7 +223,7 @@ impl<'a> IoQueue<'a> {
         Ok(())
     }
 
-    /// Whether the queue can take any PDU, and answer it.
+    /// Whether the queue has the memory to receive and answer another PDU of any kind.
     fn has_room(&mut self) -> bool {
         let unsent_max = self.memory[Purpose::Read as usize].bytes() + UNSENT_HEADER_BYTES_MAX;
         self.transport.unsent_bytes() <= unsent_max
@@ -226,7 +231,7 @@ impl<'a> IoQueue<'a> {
     }
 
     fn take_command(&mut self, sqe: &Sqe, data: Bytes, is_damaged: bool) -> Result<(), PduError> {
-        // The host could not tell which of two commands with one id an answer is for.
+        // Reject a duplicate command id, because the host could not tell the completions apart.
         require(!self.commands.contains_key(&sqe.cid()), PduError::InvalidField(10))?;
         require(self.commands.len() < QUEUE_ENTRIES_MAX.into(), PduError::Sequence)?;
         if is_damaged {
@@ -313,7 +318,7 @@ impl<'a> IoQueue<'a> {
         let missing = command.len as usize - data.len();
         header.check(part.len(), data.len(), command.len as usize)?;
         *is_damaged |= is_part_damaged;
-        // Linux sends everything in one PDU.
+        // Avoid a copy if all data arrives in one PDU, which is how Linux sends it.
         let whole = if header.is_last && data.is_empty() {
             part
         } else {
@@ -363,7 +368,8 @@ impl<'a> IoQueue<'a> {
         self.transport.complete(cid, status, 0);
     }
 
-    /// Adds a tick to each command's age, and returns the age at which commands go back now.
+    /// Adds a tick to each command's age, and returns the age in ticks at which commands expire
+    /// now.
     fn age_commands(&mut self) -> u32 {
         let mut is_any_due = false;
         for command in self.commands.values_mut() {
@@ -389,7 +395,8 @@ impl<'a> IoQueue<'a> {
         let expiry_ticks = self.age_commands();
         for (cid, command) in &self.commands {
             match &command.phase {
-                // A completion must not pass the data that we have asked for.
+                // Never expire a command whose data we have requested, because its completion must
+                // not be sent before that data has arrived.
                 Phase::Receiving { .. } => {
                     awaits_input = true;
                     continue;
@@ -403,7 +410,8 @@ impl<'a> IoQueue<'a> {
             }
             self.resources.stats.lock().commands_expired += 1;
         }
-        // Capsules are small, and a lack of room for them would hold up the socket.
+        // Do not shrink the allowance for capsules. They are small, and without room for them the
+        // queue would stop reading from the socket.
         for purpose in [Purpose::Read, Purpose::Transfer] {
             self.memory[purpose as usize].note_expired(expired_bytes[purpose as usize]);
         }

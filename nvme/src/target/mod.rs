@@ -37,13 +37,14 @@ use transport::ByteStream;
 /// The limits of a [`Target`].
 #[derive(Debug, Clone)]
 pub struct TargetConfig {
-    /// IO queues that a controller may have, at least 1. Each is a connection.
+    /// The maximum number of IO queues per controller, at least 1. Each queue is a connection.
     pub io_queues: u16,
-    /// Sockets that the target may have open. At least 5/8 of them are for admitted hosts.
+    /// The maximum number of open sockets. At least 5/8 of them are reserved for hosts that have
+    /// been admitted to a subsystem.
     pub connections_max: usize,
 }
 
-/// Subsystems, and a discovery controller for them. Clones share everything.
+/// An NVMe/TCP target: a set of subsystems and their discovery controller. Clones share all state.
 #[derive(Clone)]
 pub struct Target(Arc<SharedTarget>);
 
@@ -66,8 +67,9 @@ impl Target {
 
     /// Lets hosts connect to the discovery controller. Call it once all subsystems are added.
     ///
-    /// Hosts take a discovery log as the whole truth. For example, nvme-stas 2.4.1 disconnects a
-    /// mounted disk that the log omits, whereas it retries a refused connection.
+    /// Hosts treat a discovery log as complete, so a partial log is dangerous. For example,
+    /// nvme-stas 2.4.1 disconnects a mounted disk that the log omits, whereas it retries a refused
+    /// connection.
     pub fn enable_discovery(&self) {
         self.0.directory.lock().is_complete = true;
     }
@@ -83,7 +85,8 @@ impl Target {
             let own = [Handle::current()];
             let runtimes = threads.map_or(&own[..], IoThreads::runtimes);
             let mut connections = JoinSet::new();
-            // A host connects its IO queues one after the other, so they get different threads.
+            // Assign threads round-robin. A host connects its IO queues one after the other, so
+            // this spreads them over the threads.
             for runtime in runtimes.iter().cycle() {
                 let connection = next_connection("NVMe", || self.accept(listener, runtime)).await;
                 connections.spawn_on(connection, runtime);
@@ -108,7 +111,7 @@ impl Target {
         })
     }
 
-    /// Serves one connection from `peer` to its end. Keep polling the future, or drop it.
+    /// Serves one connection from `peer` until it closes. Keep polling the future, or drop it.
     pub fn connection(
         &self,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
@@ -153,8 +156,9 @@ pub struct Subsystem {
 }
 
 impl Subsystem {
-    /// Changes the hosts, the paths, the ids of new controllers or the size, which only grows. The
-    /// other fields must stay. A host that is gone, or has other secrets, loses its controllers.
+    /// Updates the allowed hosts, the paths, the id range for new controllers and the size, which
+    /// can only grow. The other fields must not change. A host that was removed, or whose secrets
+    /// have changed, is disconnected.
     pub fn update(&self, config: SubsystemConfig) {
         self.target.directory.lock().update(&self.shared, config);
     }
@@ -181,8 +185,9 @@ impl Subsystem {
         self.shared.state.lock().connected_hosts().into_iter().collect()
     }
 
-    /// Waits until the controllers that ended before this call have dropped their commands. That
-    /// depends on neither hosts nor the device. Their writes can land until a flush of the device.
+    /// Waits until the controllers that ended before this call have dropped their commands. The
+    /// wait does not depend on hosts or on the device. Writes that were dropped can still be
+    /// applied until the device has been flushed.
     pub fn drained(&self) -> BoxFuture<'static, ()> {
         self.shared.state.lock().drained()
     }

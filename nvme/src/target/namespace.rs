@@ -1,8 +1,9 @@
 //! Checks IO commands and runs them on the device (NVM Command Set Specification 1.0, section 3).
 //!
 //! Invariants: a command that is refused as invalid changes nothing. Every completed write is
-//! durable, so FUA needs no work. A failure that another try or another gateway may not meet gets a
-//! path-related status. Linux tries any other status six times at once, and then fails the IO.
+//! durable, so FUA (Force Unit Access) needs no work. If a retry or another gateway might succeed,
+//! the command fails with a path-related status, because Linux retries any other status six times
+//! without a pause and then fails the IO.
 
 use super::subsystem::{Holder, IoCount, SharedSubsystem};
 use crate::limits::DISCARD_RANGES_MAX;
@@ -33,7 +34,7 @@ pub(super) enum IoCommand {
     },
     Write(Range<u64>),
     WriteZeroes(Range<u64>),
-    /// Its data begins with this many ranges to discard.
+    /// A Dataset Management command. The value is the number of ranges in its data to discard.
     Discard(usize),
 }
 
@@ -42,7 +43,7 @@ pub(super) struct Namespace<'a> {
     subsystem: &'a SharedSubsystem,
     pub(super) holder: Holder,
     id: u32,
-    /// This thread's own handle.
+    /// A handle to the device for this queue's thread.
     device: AnyDevice,
     device_bytes: watch::Receiver<u64>,
     sector_bytes: u64,
@@ -66,7 +67,7 @@ impl<'a> Namespace<'a> {
         }
     }
 
-    /// Checks all of a command but its data and the end of its range.
+    /// Parses and validates a command. Its data and the device size are checked when it runs.
     pub(super) fn parse(&self, sqe: &Sqe) -> Result<IoCommand, Status> {
         let range = || self.range(sqe.u64_at(40), u32::from(sqe.u16_at(48)) + 1);
         let len = sqe.data_len();
@@ -148,7 +149,8 @@ impl<'a> Namespace<'a> {
         Ok(ranges)
     }
 
-    /// Starts the advised number of ranges at once, so that such a command waits in line only once.
+    /// Discards the ranges concurrently, in batches of the size that we advise hosts to use, so
+    /// that a command within that limit waits in the device's queue only once.
     async fn discard(&self, ranges: Vec<Range<u64>>) -> Result<(), IoError> {
         let discard = |Range { start, end }| self.device.discard(start, end - start);
         for batch in ranges.chunks(DISCARD_RANGES_MAX.into()) {
@@ -165,7 +167,8 @@ impl<'a> Namespace<'a> {
         Box::pin(self.await_growth(end)).await
     }
 
-    /// The host may have heard of a growth before the device has.
+    /// Waits until the device extends to byte `end`, or fails if the volume is smaller. The host
+    /// may have learned of a resize before our device handle has.
     async fn await_growth(&self, end: u64) -> Result<(), Status> {
         if end > self.subsystem.check_size().await {
             return Err(Status::LBA_OUT_OF_RANGE);
@@ -174,7 +177,8 @@ impl<'a> Namespace<'a> {
         if has_grown { Ok(()) } else { Err(Status::INTERNAL_PATH_ERROR) }
     }
 
-    /// The status for `error`. It ends the ownership period if the device is of no further use.
+    /// Maps `error` to an NVMe status. Also ends the ownership period if the device is fenced,
+    /// closed or gone.
     fn failed(&self, error: &IoError, media_error: Status) -> Status {
         tracing::debug!(target: "datapath", %error, "an NVMe command failed");
         match error.kind {

@@ -1,7 +1,7 @@
 //! What the connections of a target share: descriptors, memory, CPU for authentication, counters.
 //!
-//! Invariants: a peer that has not been admitted to a subsystem displaces no peer that has. A queue
-//! never waits for memory that another queue holds.
+//! Invariants: a peer that has not been admitted to a subsystem never displaces an admitted peer. A
+//! queue never waits for memory that another queue holds.
 
 use super::error::ConnectRefusal;
 use crate::limits::TRANSFER_BYTES_MAX;
@@ -14,17 +14,19 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The most handshakes at a time, and also the most connections that are closing.
 const HANDSHAKES_MAX: usize = 1024;
-/// Fewer, because each may hold a log page that its peer does not read.
+/// Lower than the limit for handshakes, because each discovery controller may hold a log page that
+/// its peer never reads.
 const DISCOVERY_CONTROLLERS_MAX: usize = 256;
-/// An address gets at most this many times the queues that remain for others.
+/// One IP address may hold at most this many times the number of queues that are still free.
 const ADDRESS_SHARE: usize = 4;
-/// The unit of memory. Every command fits into one.
+/// The unit in which queues get memory, called a *share*. Any single command fits into one.
 const SHARE_BYTES: usize = TRANSFER_BYTES_MAX as usize;
 /// Shares that all queues can borrow together.
 const SPARE_SHARES: usize = 512;
-/// What one [`Allowance`] can have, with its own share.
+/// The most memory that one [`Allowance`] can have, including its own share.
 const ALLOWANCE_BYTES_MAX: usize = 16 * SHARE_BYTES;
-/// If commands with fewer bytes expire, they are stuck rather than in each other's way.
+/// If the commands that expire in one tick total fewer bytes than this, we assume that they were
+/// stuck rather than competing for bandwidth.
 const CROWD_BYTES_MIN: usize = 4 * SHARE_BYTES;
 
 /// Counters of a target since it began. Each volume counts its own IO.
@@ -46,17 +48,18 @@ pub struct TargetStats {
     pub digest_errors: u64,
     /// IO commands that were answered with any status but success.
     pub commands_failed: u64,
-    /// Those of them that had waited for too long, and were given back for a retry.
+    /// Failed commands that had waited too long, and were returned to the host for a retry.
     pub commands_expired: u64,
 }
 
 pub(super) struct Resources {
-    /// One permit for each socket. It makes a flood wait until displaced connections have closed.
+    /// One permit for each socket. During a flood of connections, accepting waits until displaced
+    /// connections have closed.
     pub(super) sockets: Arc<Semaphore>,
     pub(super) handshakes: Handshakes,
-    /// Anybody may have one, so they displace each other as handshakes do.
+    /// These need no authentication, so at the limit they displace each other as handshakes do.
     pub(super) discovery_controllers: Handshakes,
-    /// So do connections that only deliver their last PDUs.
+    /// Connections that are only delivering their last PDUs. They also displace each other.
     pub(super) closing: Handshakes,
     /// Keeps Diffie-Hellman to one core.
     pub(super) cryptography: Arc<Semaphore>,
@@ -141,7 +144,7 @@ impl Allowance<'_> {
         (1 + self.borrowed.len()) * SHARE_BYTES
     }
 
-    /// Whether `more` bytes fit beside those in use. It borrows for them if it must.
+    /// Whether `more` bytes fit in addition to those in use. Borrows spare shares if necessary.
     pub(super) fn make_room(&mut self, more: usize) -> bool {
         if self.used + more > self.window {
             return false;
@@ -153,21 +156,22 @@ impl Allowance<'_> {
         true
     }
 
-    /// Notes the running commands that expire in one tick. On a slow link, large ones advance side
-    /// by side, and none may finish in time. So after a crowd of them, only one share may be used.
+    /// Records the total size of the running commands that expired in one tick. On a slow link,
+    /// large commands share the bandwidth, and none may finish in time. So if many bytes expire at
+    /// once, the window shrinks to one share.
     pub(super) fn note_expired(&mut self, bytes: usize) {
         if bytes >= CROWD_BYTES_MIN {
             self.window = SHARE_BYTES;
         }
     }
 
-    /// Notes a prompt success. Time alone proves nothing, because the answers to cancelled reads
-    /// may still fill the link.
+    /// Grows the window after a command has succeeded promptly. The window does not grow with time
+    /// alone, because replies to cancelled reads may still be saturating the link.
     pub(super) fn note_prompt(&mut self, bytes: usize) {
         self.window = ALLOWANCE_BYTES_MAX.min(self.window + bytes);
     }
 
-    /// Keeps only what the bytes in use and `more` need.
+    /// Returns the borrowed shares that are not needed for the bytes in use plus `more`.
     pub(super) fn give_back(&mut self, more: usize) {
         self.borrowed.truncate((self.used + more).saturating_sub(1) / SHARE_BYTES);
     }

@@ -1,7 +1,7 @@
 //! One subsystem's hosts, controllers and ownership period, under one lock. No IO.
 //!
-//! A *ownership period* is a time in which the target may use one device. Invariants, argued in
-//! `docs/internals/nvme-target.md`:
+//! An *ownership period* is the time during which the target may use one device. These invariants
+//! are explained in `docs/internals/nvme-target.md`:
 //! - A controller joins an ownership period before its host hears that the path is usable, and ends
 //!   with it.
 //! - A host's IO queues belong to one controller: a newer one ends all older ones. But while
@@ -25,12 +25,12 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Controllers without IO queues that one host may have. A further one ends the oldest.
+/// The most controllers without IO queues that one host may have. One more evicts the oldest.
 const IDLE_CONTROLLERS_MAX: usize = 4;
 /// A controller counts as in use for this long after its last traffic: twice Linux's timeout.
 const IN_USE_FOR: Duration = Duration::from_secs(10);
-/// The time in which a host should read the ANA log, after its IO was refused during an ownership
-/// period.
+/// If a controller's IO is refused because it has not joined the current ownership period, its host
+/// has this long to read the ANA log. Further IO after that ends the controller.
 const ANA_READ_WITHIN: Duration = Duration::from_secs(2);
 
 /// What a subsystem knows of a host that may use it.
@@ -40,14 +40,15 @@ pub struct AllowedHost {
     pub secrets: Option<ChapSecrets>,
     /// Whether the host's discovery log lists the subsystem.
     pub discoverable: bool,
-    /// The id under which it sees the only namespace; usually 1. IO with any other fails.
+    /// The id under which the host sees the only namespace; usually 1. IO with another id fails.
     pub namespace_id: u32,
 }
 
 /// A subsystem with one namespace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SubsystemConfig {
-    /// Its name. Never give it to other content: Linux writes before it checks the UUID.
+    /// The subsystem's name. Never reuse it for different content, because a Linux host that
+    /// reconnects can write before it has checked the namespace's UUID.
     pub nqn: Nqn,
     /// The namespace's UUID, the same on all gateways.
     pub uuid: [u8; 16],
@@ -57,7 +58,7 @@ pub struct SubsystemConfig {
     pub sector_bytes: u32,
     /// Whether writes are refused.
     pub read_only: bool,
-    /// A part of `1..=0xffef` that no other gateway of this subsystem uses.
+    /// A subrange of `1..=0xffef` that no other gateway of this subsystem uses.
     pub controller_ids: RangeInclusive<u16>,
     /// The hosts that may connect. All of them may write at the same time.
     pub hosts: BTreeMap<Nqn, AllowedHost>,
@@ -65,8 +66,9 @@ pub struct SubsystemConfig {
     pub paths: Vec<(SocketAddr, u16)>,
 }
 
-/// Finds a size in bytes that is at least what any other gateway has reported. The target awaits
-/// it before it tells a host the size, and before it refuses IO beyond the end.
+/// A callback that returns the namespace's size in bytes, which must be at least what any other
+/// gateway has reported. The target awaits it before it tells a host the size, and before it
+/// refuses IO beyond the end.
 pub type SizeCheck = Arc<dyn Fn() -> BoxFuture<'static, u64> + Send + Sync>;
 
 /// The subsystems whose connected hosts or ownership period have changed.
@@ -87,12 +89,13 @@ pub(super) struct SharedSubsystem {
     pub(super) state: Mutex<SubsystemState>,
     pub(super) reads: IoCount,
     pub(super) writes: IoCount,
-    /// How often a queue has called on the others to give their old commands back.
+    /// A queue increments this when a command expires, so that the other queues expire their old
+    /// commands too.
     pub(super) expiries: AtomicU64,
     size_check: Option<SizeCheck>,
 }
 
-/// Compared by address.
+/// The device of one ownership period. Periods are told apart by the address of the `Arc`.
 pub(super) type Holder = Arc<AnyDevice>;
 
 pub(super) struct SubsystemState {
@@ -104,7 +107,8 @@ pub(super) struct SubsystemState {
     controllers: Vec<ControllerEntry>,
     /// The `ControllerEntry::queues` that were told to stop.
     stopping: Vec<watch::Sender<()>>,
-    /// Ids are used in turn, so that a delayed Connect finds no other controller under its id.
+    /// Controller ids are assigned round-robin, so that a delayed Connect command does not find a
+    /// different controller under its id.
     next_id_index: usize,
     changes: Arc<Changes>,
 }
@@ -113,7 +117,7 @@ pub(super) struct SubsystemState {
 pub(super) struct Controller {
     pub(super) id: u16,
     pub(super) host: Nqn,
-    /// Where its admin queue comes from.
+    /// The IP address from which the admin queue connected.
     address: IpAddr,
     pub(super) ended: CancellationToken,
     /// When one of its queues last moved bytes.
@@ -125,9 +129,9 @@ struct ControllerEntry {
     is_held_by: bool,
     /// When it first sent IO during an ownership period that it had not joined.
     refused_at: Option<Instant>,
-    /// 0 while the controller is not enabled.
+    /// The highest allowed IO queue id, or 0 while the controller is not enabled.
     queues_max: u16,
-    /// By queue id. The queue holds the receiver for as long as it has commands.
+    /// Keyed by queue id. Each queue holds the receiver until it has dropped all its commands.
     queues: BTreeMap<u16, watch::Sender<()>>,
     stop_queues: CancellationToken,
 }
@@ -178,7 +182,7 @@ impl SharedSubsystem {
         }
     }
 
-    /// Brings the size up to date, and returns it. This may take any time.
+    /// Brings the size up to date, and returns it in bytes. The wait has no time limit.
     pub(super) async fn check_size(&self) -> u64 {
         let checked = match &self.size_check {
             Some(check) => check().await,
@@ -221,16 +225,17 @@ impl SubsystemState {
         self.holder.as_ref().is_some_and(|current| Arc::ptr_eq(current, holder))
     }
 
-    /// Call it before the host hears the state of its path.
+    /// Adds the controller to the current ownership period, if there is one. Call this before
+    /// reporting the ANA state of the path to the host.
     pub(super) fn join_holder(&mut self, controller: &Arc<Controller>) {
         if let Some(at) = self.position(controller) {
             self.controllers[at].is_held_by |= self.holder.is_some();
         }
     }
 
-    /// The ownership period in which the controller's IO runs. If the host keeps sending IO and
-    /// does not read the ANA log, this ends the controller: only a new one can join the ownership
-    /// period.
+    /// Returns the device for the controller's IO, or `None` if the controller has not joined the
+    /// current ownership period. If the host keeps sending IO without reading the ANA log, this
+    /// ends the controller, so that the host reconnects and its new controller joins.
     pub(super) fn holder_for_io(&mut self, controller: &Arc<Controller>) -> Option<Holder> {
         let holder = self.holder.clone()?;
         let at = self.position(controller)?;
@@ -245,7 +250,8 @@ impl SubsystemState {
         None
     }
 
-    /// Two machines with one NQN would otherwise replace each other's controllers, and both write.
+    /// Refuses a controller whose host NQN is in use from another address. Two machines with the
+    /// same NQN would otherwise keep replacing each other's controllers, and both would write.
     fn refuse_namesake(&self, new: &Controller) -> Result<(), ConnectRefusal> {
         let with_queues = self.controllers.iter().filter(|entry| !entry.queues.is_empty());
         let in_use = with_queues.map(|entry| &entry.controller).find(|other| {
@@ -256,23 +262,25 @@ impl SubsystemState {
         in_use.map_or(Ok(()), |other| Err(ConnectRefusal::NameInUse(other.address)))
     }
 
-    /// 0 for a host that was just removed. Its controllers have ended.
+    /// The namespace id that `host` sees, or 0 if the host was just removed and disconnected.
     pub(super) fn namespace_id(&self, host: &Nqn) -> u32 {
         self.config.hosts.get(host).map_or(0, |host| host.namespace_id)
     }
 
-    /// Those with an IO queue. On a link that drops large packets, a host never gets that far.
+    /// The hosts that have an IO queue. An admin queue alone does not count, because on a link that
+    /// drops large packets a host gets no further than that.
     pub(super) fn connected_hosts(&self) -> BTreeSet<Nqn> {
         let usable = self.controllers.iter().filter(|entry| !entry.queues.is_empty());
         usable.map(|entry| entry.controller.host.clone()).collect()
     }
 
-    /// What `host` must prove, if it may connect at all.
+    /// The secrets with which `host` must authenticate, if any. Fails if the host is not allowed.
     pub(super) fn secrets_of(&self, host: &Nqn) -> Result<&Option<ChapSecrets>, ConnectRefusal> {
         Ok(&self.config.hosts.get(host).ok_or(ConnectRefusal::UnknownHost)?.secrets)
     }
 
-    /// An id that is free now. It is not reserved, because its host may never authenticate.
+    /// Returns an unused controller id without reserving it, because the host may never
+    /// authenticate.
     pub(super) fn next_controller_id(&mut self) -> Result<u16, ConnectRefusal> {
         let ids = self.config.controller_ids.clone();
         for _ in 0..ids.len() {
@@ -306,7 +314,8 @@ impl SubsystemState {
         }
         self.controllers.push(ControllerEntry {
             controller: controller.clone(),
-            // It joins as late as it can: Linux needs a minute to notice an end while it connects.
+            // Join the ownership period as late as possible. The controller ends with the period,
+            // and Linux needs a minute to notice that while it is still connecting.
             is_held_by: false,
             refused_at: None,
             queues_max: 0,
@@ -317,7 +326,7 @@ impl SubsystemState {
         Ok(controller)
     }
 
-    /// Sets the highest id of the controller's IO queues. 0 also stops those that it has.
+    /// Sets the highest allowed id of the controller's IO queues. 0 also stops its existing queues.
     pub(super) fn allow_queues(&mut self, controller: &Arc<Controller>, queues_max: u16) {
         let Some(at) = self.position(controller) else { return };
         self.controllers[at].queues_max = queues_max;
@@ -348,7 +357,8 @@ impl SubsystemState {
         if queue_id > entry.queues_max {
             return Err(ConnectRefusal::Parameter(connect_field::QUEUE_ID));
         }
-        // Without a queue, the host cannot have sent any IO before this ownership period.
+        // A controller without IO queues can safely join the current ownership period, because its
+        // host cannot have any IO in flight from before the period.
         entry.is_held_by |= self.holder.is_some() && entry.queues.is_empty();
         let (queue, running) = watch::channel(());
         entry.queues.insert(queue_id, queue);

@@ -1,7 +1,7 @@
 //! One connection's stream and buffers: PDUs in, completions out.
 //!
-//! Invariant: received data keeps at most [`PINNED_RATIO_MAX`] times its size in memory. Large data
-//! is a slice of the receive buffer, and small data is copied out of it.
+//! Invariant: received data keeps an allocation of at most [`PINNED_RATIO_MAX`] times its size
+//! alive. Large data is a slice of the receive buffer, and small data is copied out of it.
 
 use super::error::ConnectionEnd;
 use crate::admin::Reply;
@@ -54,9 +54,9 @@ pub(super) struct Transport {
     input: BytesMut,
     /// Size of the allocation that `input` is a part of.
     buffer_bytes: usize,
-    /// Size of the next one.
+    /// Size of the next receive buffer to allocate.
     wanted_bytes: usize,
-    /// A C2HTermReq quotes it.
+    /// The header of the last PDU, which a termination request (C2HTermReq) must quote.
     last_header: Vec<u8>,
     transfer: Option<FabricsTransfer>,
     is_io_queue: bool,
@@ -87,7 +87,7 @@ impl Transport {
         }
     }
 
-    /// Takes over what the Connect command says. A queue has at least two entries.
+    /// Sets the queue's id and size from the Connect command. `entries` must be at least 2.
     pub(super) fn set_queue(&mut self, id: u16, entries: u16) {
         self.queue_id = id;
         self.queue_entries = entries;
@@ -163,11 +163,11 @@ impl Transport {
         }
     }
 
-    /// Holds a fabrics command back until the host has sent its data. Other PDUs pass.
+    /// Holds a fabrics command back until the host has sent its data. Returns other PDUs unchanged.
     fn gather(&mut self, pdu: Received) -> Result<Option<Received>, PduError> {
         match pdu.header {
             Header::Command(sqe) if sqe.awaits_fabrics_data() && pdu.data.is_empty() => {
-                // A handshake has one step at a time.
+                // Authentication runs one step at a time, so only one transfer can be pending.
                 require(self.transfer.is_none(), PduError::Sequence)?;
                 if let Some(framing) = &mut self.framing {
                     framing.h2c_bytes_max = framing.h2c_bytes_max.max(sqe.data_len());
@@ -205,7 +205,7 @@ impl Transport {
         let is_reclaimed = self.input.is_empty() && self.input.try_reclaim(self.buffer_bytes);
         let is_too_small = is_reclaimed && self.buffer_bytes < self.wanted_bytes;
         if is_too_small || self.input.capacity() < len {
-            // The extra room takes the next header, and saves a read that would find nothing.
+            // The extra room holds the next header, and saves a read that would return no data.
             self.replace_buffer(self.wanted_bytes.max(len + BUFFER_BYTES_MIN / 2));
         }
         let Ok(bytes @ 1..) = ready!(pin!(self.stream.read_buf(&mut self.input)).poll(cx)) else {
@@ -213,7 +213,8 @@ impl Transport {
         };
         self.traffic.received += bytes as u64;
         if len > BUFFER_BYTES_MAX / 2 {
-            // Whatever we read ahead of such PDUs would have to be copied.
+            // Read little ahead of large PDUs. Each gets its own buffer, into which the bytes that
+            // were read ahead would have to be copied.
             self.wanted_bytes = BUFFER_BYTES_MIN;
         } else if self.is_io_queue && self.input.len() == self.input.capacity() {
             self.wanted_bytes = (2 * self.buffer_bytes).min(BUFFER_BYTES_MAX);
@@ -240,8 +241,8 @@ impl Transport {
         Pin::new(&mut self.stream).poll_flush(cx).map_err(|_| ConnectionEnd::HostLeft)
     }
 
-    /// The next well-formed command, with the data of its capsule, for a queue without IO. All
-    /// output is sent first, which bounds it. Cancellation-safe.
+    /// Returns the next well-formed command and its data, for a queue that carries no IO. Sends all
+    /// pending output first, so that the output cannot grow without bound. Cancellation-safe.
     pub(super) async fn next_command(&mut self) -> Result<(Sqe, Bytes), ConnectionEnd> {
         loop {
             let next = poll_fn(|cx| {

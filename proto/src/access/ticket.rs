@@ -1,12 +1,14 @@
-//! [`Ticket`]: the MDS's word to chunkservers about what one client may do with one layer.
+//! A [`Ticket`] is a capability that the MDS issues. It tells chunkservers what one client may do
+//! with one layer.
 //!
-//! On the wire it is postcard, followed by an HMAC-SHA256. Invariants: a ticket is good only under
-//! its holder's certificate, so it is no secret. It never expires, so guests need no MDS. The MDS
-//! ends tickets by a *withdrawal*: all that a name got before some revision of the metadata.
-//! A withdrawal may be for the volumes of one tenant only.
+//! A ticket is encoded with postcard and followed by an HMAC-SHA256. Invariants: it is valid only
+//! with its holder's certificate, so it need not be kept secret. It never expires, so guest IO does
+//! not depend on the MDS. The MDS revokes tickets with a *withdrawal*, which covers all tickets
+//! that a name was given before some revision of the metadata. A withdrawal can be limited to the
+//! volumes of one tenant.
 //!
-//! A ticket allows only numbers that the MDS has given out, because copysets remember them. A
-//! [`TicketExtension`] adds the later seqs and sizes.
+//! A ticket allows only epochs and seqs that the MDS has issued, because copysets store the numbers
+//! that clients send. A [`TicketExtension`] adds later seqs and sizes.
 
 use super::Principal;
 use crate::data::{Ancestor, LayerHeader, OpenLayerHeader};
@@ -20,7 +22,7 @@ use std::ops::RangeInclusive;
 /// Whether a client may fill a lazily restored layer from its backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyUpRight {
-    /// No backup lies below.
+    /// The layer has no backing backup.
     None,
     /// It may fill this layer. A copyset ignores that once it has marked the layer as filled.
     Allowed(LayerId),
@@ -33,7 +35,7 @@ pub enum CopyUpRight {
 pub struct Ticket {
     /// The cluster's identity.
     pub cluster: [u8; 16],
-    /// Who may show it; `None` without TLS.
+    /// The principal that may present the ticket; `None` without TLS.
     pub holder: Option<Principal>,
     /// The revision of the metadata in which the holder had this right.
     pub revision: u64,
@@ -43,19 +45,20 @@ pub struct Ticket {
     pub tenant: Option<String>,
     /// The only layer that requests may name.
     pub layer: LayerId,
-    /// The only epoch; 0 allows no writes. [`AttachEpoch::LAST`] is for closing a former head.
+    /// The only attach epoch that requests may carry; 0 allows no writes. [`AttachEpoch::LAST`] is
+    /// for closing a former head layer.
     pub epoch: AttachEpoch,
     /// The seqs that requests may carry.
     pub seqs: RangeInclusive<VolumeSeq>,
-    /// Nothing may be stored behind this.
+    /// The volume's size in bytes. Nothing may be written at or beyond this offset.
     pub size_bytes: u64,
-    /// The only ancestry, nearest first.
+    /// The only ancestry that requests may name, nearest first.
     pub ancestry: Vec<(LayerId, VolumeSeq)>,
     /// See [`CopyUpRight`].
     pub copy_up: CopyUpRight,
 }
 
-/// Proves that a layer has reached a seq and a size. It is good for every writer of that layer.
+/// Proves that a layer has reached a seq and a size. It is valid for every writer of that layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TicketExtension {
     /// The layer.
@@ -71,7 +74,7 @@ pub type SealedExtension = [u8; EXTENSION_FIELD_BYTES + digest::SHA256_OUTPUT_LE
 const EXTENSION_FIELD_BYTES: usize = 24;
 
 impl TicketExtension {
-    /// Reads the fields, and does not check them.
+    /// Reads the fields without verifying the HMAC.
     pub fn peek(sealed: &SealedExtension) -> Self {
         let mut fields = &sealed[..];
         Self {
@@ -123,8 +126,9 @@ impl Ticket {
             && self.is_ancestry(&open.chain)
     }
 
-    /// Whether it has ended. `withdrawn` gives the revision of the last withdrawal for a name, or
-    /// 0: that for one tenant's volumes, or with `None` that for all.
+    /// Whether the ticket has been revoked. `withdrawn(name, tenant)` returns the revision of the
+    /// last withdrawal for that name, or 0 if there is none. With a tenant it looks up the
+    /// withdrawal for that tenant's volumes, and with `None` the one for all volumes.
     pub fn is_withdrawn(&self, withdrawn: impl Fn(&str, Option<&str>) -> u64) -> bool {
         let Some(holder) = &self.holder else { return false };
         let is_void = |tenant| self.revision < withdrawn(&holder.name, tenant);
@@ -151,7 +155,7 @@ impl TicketKey {
 
     /// A key for another purpose, which reveals nothing about this one.
     pub fn subkey(&self, purpose: &str) -> [u8; 32] {
-        // Neither a ticket nor an extension begins like this.
+        // No ticket or extension begins with this text, so a subkey never equals one of their tags.
         let tag = hmac::sign(&self.0, format!("ogee subkey for {purpose}").as_bytes());
         tag.as_ref().try_into().expect("SHA-256 has 32 bytes")
     }

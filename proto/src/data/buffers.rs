@@ -39,7 +39,8 @@ struct BufferPool {
     bytes: usize,
     /// Oldest first.
     memory: Vec<BytesMut>,
-    /// So many of the oldest were not used since the last [`release_idle_frames`].
+    /// The number of buffers at the start of `memory` that have not been used since the last
+    /// [`release_idle_frames`].
     idle: usize,
 }
 
@@ -125,7 +126,7 @@ impl Buffer {
         Self { memory, used: start..start + len }
     }
 
-    /// Moves a short buffer, if need be, so that it ends at a page boundary too.
+    /// Copies a short buffer if necessary, so that it also ends at a page boundary.
     pub fn align(&mut self) {
         if !self.as_ptr_range().end.addr().is_multiple_of(PAGE) {
             let mut moved = Self::within(BytesMut::zeroed(self.len() + PAGE), self.len());

@@ -41,7 +41,7 @@ impl FollowerReadHeader {
 /// Answer to a [`FollowerReadHeader`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FollowerReadReply {
-    /// The data shows no entry after this one.
+    /// The data contains no write from an entry after this index.
     pub visible: u64,
     /// The part of the service time that was spent waiting for the leader, not for the disk.
     pub waited_micros: u64,
@@ -68,14 +68,14 @@ impl FollowerReadReply {
     }
 }
 
-/// Where a leader stands, behind its read barrier. The request is a [`super::StatusHeader`].
+/// A leader's log position after its read barrier. The request is a [`super::StatusHeader`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReadIndexReply {
     /// The leader's term.
     pub term: Term,
-    /// Every later read shows this entry.
+    /// Every later read reflects all entries up to this index.
     pub applied: u64,
-    /// No earlier read has shown an entry after this one.
+    /// No earlier read has reflected an entry after this index.
     pub visible: u64,
 }
 

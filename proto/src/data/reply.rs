@@ -37,7 +37,7 @@ statuses! {
     NotLeader = 1,
     /// No such copyset here.
     UnknownCopyset = 2,
-    /// The attach epoch is lower than the fence. Final.
+    /// The attach epoch is lower than the fence. Do not retry.
     Fenced = 3,
     /// The seq is lower than the copyset's minimum: a snapshot was made. Refresh and send again.
     /// Header: the minimum seq (8 bytes), and a [`crate::access::SealedExtension`] for it.
@@ -50,7 +50,7 @@ statuses! {
     Corrupt = 7,
     /// Too many requests; try later.
     Overloaded = 8,
-    /// The request is malformed. Final. Payload: an error message.
+    /// The request is malformed. Do not retry. Payload: an error message.
     BadRequest = 9,
     /// The payload does not match its checksums; send again.
     PayloadChecksum = 10,
@@ -58,17 +58,17 @@ statuses! {
     Version = 11,
     /// The replica is starting, or has no quorum; try later.
     NotReady = 12,
-    /// The disk failed; this replica is out.
+    /// This replica's disk has failed, so it no longer serves requests.
     DiskFailed = 13,
     /// A newer connection of the same session exists; the request was dropped.
     OldGeneration = 14,
-    /// The layer was deleted. Final.
+    /// The layer was deleted. Do not retry.
     LayerGone = 15,
     /// The sender expected a different cluster or process.
     WrongTarget = 16,
-    /// The role or the ticket that the sender claims is not its own. Final.
+    /// The sender claims a role or a ticket that is not its own. Do not retry.
     Forbidden = 17,
-    /// No current ticket of this connection allows the request. Show one and send again.
+    /// No valid ticket on this connection allows the request. Present one and send again.
     NoTicket = 18,
     /// A code that this build does not know.
     Unknown = 65535,

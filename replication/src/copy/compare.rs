@@ -24,7 +24,7 @@ pub struct Differences {
 }
 
 impl Differences {
-    /// Adds a range that lies behind all earlier ones.
+    /// Adds a differing range. Ranges must be added in ascending order.
     pub(super) const fn add(&mut self, range: Range<u64>) {
         if self.bytes == 0 {
             self.first_offset = range.start;
@@ -61,7 +61,8 @@ impl Scope {
             probes.extend(base_copy.iter().flat_map(|earlier| Probe::changes(copy, earlier)));
             compared_bytes = base.info().size_bytes;
         }
-        // A layer may hold old data beyond the end of a snapshot, which appears when it grows.
+        // Also check all data beyond the size that was compared before. A layer may hold old data
+        // past the end of a snapshot, which becomes visible when the volume grows.
         probes.extend([source, copy].map(|volume| Probe::data(volume, compared_bytes)));
         probes
     }

@@ -21,7 +21,8 @@ use std::time::Duration;
 
 /// One call covers at most this much of a volume, because it first lists all chunks in its range.
 const RANGE_BYTES_MAX: u64 = 256 << 30;
-/// A call starts no more reads after this time, so that a short-lived snapshot outlasts it.
+/// A call starts no more reads after this time, so that it ends before a short-lived snapshot is
+/// deleted.
 const TIME_MAX: Duration = Duration::from_secs(2);
 /// A call starts no more reads once it has this many digests.
 const BLOCKS_ENOUGH: usize = 4096;
@@ -34,7 +35,7 @@ pub struct Digests {
     size_bytes: u64,
     #[prost(uint64, tag = "2")]
     end: u64,
-    /// What it has cost to compute them.
+    /// The bytes that were read to compute the digests.
     #[prost(uint64, tag = "3")]
     read_bytes: u64,
     /// By the offset of the block. An empty digest means that the block is damaged or lost.
@@ -55,7 +56,7 @@ pub struct ComparedRange {
 }
 
 impl Digests {
-    /// More than the fields of any valid message.
+    /// An upper bound on the number of protobuf fields in a valid message.
     pub const FIELDS_MAX: usize = 2 * BLOCKS_ENOUGH;
 
     /// Reads `volume` from the start of `range`, which must be a multiple of 1 MiB. It may stop

@@ -4,9 +4,9 @@
 //!   source, base ──> changes ──> Batch ── encode ··· decode ──> apply ──> target
 //! ```
 //!
-//! It copies bytes as they are stored, so open all volumes with [`Volume::open_stored`]. A client
-//! with [`ogee_client::Workload::Bulk`] gives way to guests. `docs/internals/copying.md` says why
-//! no change is missed. The caller must keep these rules:
+//! The engine copies bytes as they are stored, so open all volumes with [`Volume::open_stored`].
+//! Use a client with [`ogee_client::Workload::Bulk`], so that guest IO has priority.
+//! `docs/internals/copying.md` explains why no change is missed. The caller must keep these rules:
 //!
 //! - The source does not change: it is a snapshot, or its writer is held.
 //! - Source and base are opened anew for each copy, because only a grant tells of a salvage.
@@ -40,7 +40,8 @@ use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt};
 use ogee_client::{BlockDevice, Volume};
 
-/// Like [`apply`] of [`changes`], from byte `from` on. `throttle` limits the bytes of data.
+/// Copies the [`changes`] of `source` since `base` to `target` with [`apply`], starting at byte
+/// `from`. `throttle` limits the rate of data bytes. Fails if the volumes have different data keys.
 pub fn copy<'a>(
     source: &'a Volume,
     base: &'a Base,

@@ -2,7 +2,8 @@
 //!
 //! Two contents can differ only where one of them has changed since their *fork*, the newest
 //! position that both descend from. Without a fork, they can differ only where one has data.
-//! Invariant: the plans tile the volume, and a page without a step is equal in source and base.
+//! Invariant: the plans cover the volume without gaps or overlaps, and a page that has no step is
+//! equal in source and base.
 
 use super::batch::{DATA_BYTES_MAX, RUNS_MAX};
 use futures_util::future::{try_join, try_join_all};
@@ -16,9 +17,10 @@ use std::ops::Range;
 /// Chunks whose page maps are fetched at once. Each such group ends a batch, so that the receiver
 /// sees progress even where nothing differs.
 pub(super) const CHUNKS_PARALLEL: usize = 64;
-/// Each page of data may become a run of its own when it is read.
+/// The most steps in one plan. It leaves room in the batch's run limit, because each page of data
+/// may become a separate run when it is read.
 const STEPS_MAX: usize = RUNS_MAX - (REQUEST_BYTES_MAX / PAGE_BYTES) as usize;
-/// In a simulation, even a few pages take several batches.
+/// A small batch size for simulations, so that even a few pages need several batches.
 const SIMULATED_DATA_BYTES_MAX: u64 = 16 << 10;
 
 /// What the target holds before a copy.
@@ -34,11 +36,12 @@ pub enum Base {
 }
 
 impl Base {
-    /// The base, as far as a copy of `source` can trust it.
+    /// Returns this base, or `Unknown` if its record of changes cannot be trusted for a copy of
+    /// `source`, for example after a salvage.
     pub(super) fn trusted(&self, source: &Volume) -> Self {
         let Self::Snapshot(base) = self else { return self.clone() };
         let position = base.positions()[0];
-        // A live volume cannot be compared with itself either.
+        // This also rejects a live volume as its own base.
         if !base.can_compare(position) || source.attach_info().is_salvaged(position) {
             return Self::Unknown;
         }
@@ -50,12 +53,12 @@ impl Base {
     }
 }
 
-/// How much a plan reads to tell a change from a page that only may have changed.
+/// Whether a plan trusts the record of writes, or reads pages to confirm that they have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Precision {
     /// A page that was written counts as changed, unless a flatten or a restore may have done it.
     Written,
-    /// Only a page with other content counts.
+    /// A page counts as changed only if its content differs.
     Content,
 }
 
@@ -86,7 +89,7 @@ struct Candidates {
     chunk: ChunkIndex,
     pages: ChunkPages,
     source_data: ChunkPages,
-    /// `None` if the base was not asked.
+    /// The pages that hold data in the base, or `None` if its page map was not fetched.
     base_data: Option<ChunkPages>,
 }
 
@@ -110,8 +113,8 @@ impl Candidates {
 /// Walks through the changed chunks of a source.
 pub(super) struct Planner<'a> {
     source: &'a Volume,
-    /// `None` if the source's page maps say all: there is no base, or it is an older seq of the
-    /// source's own layer.
+    /// `None` if the source's page maps are sufficient: there is no base, or the base is an older
+    /// seq of the source's own layer.
     base: Option<&'a Volume>,
     fork: Option<SnapshotPosition>,
     precision: Precision,
@@ -161,7 +164,8 @@ impl<'a> Planner<'a> {
 
     async fn candidates(&self, chunk: ChunkIndex) -> Result<Candidates, IoError> {
         let changed = |map: &PageMapReply| match self.fork {
-            // A move to another pool may have replaced the layers meanwhile.
+            // Without a map of changes, assume that all pages changed. A pool move may have
+            // replaced the layers since the volume was opened.
             Some(_) => map.changed.clone().unwrap_or_else(ChunkPages::all),
             None => map.data.clone(),
         };
@@ -198,7 +202,8 @@ pub(super) fn chunks_of(bytes: &Range<u64>) -> Range<u32> {
     index(bytes.start / u64::from(CHUNK_BYTES))..index(bytes.end.div_ceil(CHUNK_BYTES.into()))
 }
 
-/// Cuts `range` into plans that each fit a batch. `pages` ascend, and may lie outside the range.
+/// Splits `range` into plans that each fit into a batch. `pages` must be in ascending order; those
+/// outside the range are ignored.
 fn into_plans(range: Range<u64>, pages: impl Iterator<Item = Step>) -> Vec<BatchPlan> {
     let data_max = if sim::is_scaled_down() { SIMULATED_DATA_BYTES_MAX } else { DATA_BYTES_MAX };
     let mut plans = vec![];

@@ -1,8 +1,8 @@
 //! Finds and reads the pages that a comparison must look at.
 //!
-//! Metadata only decides which pages are read, and never whether they are equal. Invariant: every
-//! page that a probe reports, or that the caller adds, is part of exactly one block, unless the
-//! caller asks to skip holes. Blocks ascend.
+//! Metadata only decides which pages are read, never whether they are equal. Invariant: every page
+//! that a probe reports, or that the caller adds, is part of exactly one block, unless the caller
+//! asks to skip holes. Blocks are returned in ascending order.
 
 use super::batch::Batch;
 use super::plan::{CHUNKS_PARALLEL, chunks_of, fork, start_of};
@@ -46,7 +46,7 @@ impl PageSet {
 pub(super) struct Probe<'a> {
     volume: &'a Volume,
     since: Option<SnapshotPosition>,
-    /// It is asked only about the chunks from this byte on.
+    /// The probe ignores chunks that end at or before this byte offset.
     from: u64,
 }
 
@@ -73,7 +73,8 @@ impl<'a> Probe<'a> {
     async fn pages(&self, chunk: ChunkIndex) -> Result<ChunkPages, IoError> {
         let map = self.volume.page_map(chunk, self.since).await?;
         Ok(match self.since {
-            // A move to another pool may have replaced the layers meanwhile.
+            // Without a map of changes, assume that all pages changed. A pool move may have
+            // replaced the layers since the volume was opened.
             Some(_) => map.changed.unwrap_or_else(ChunkPages::all),
             None => map.data,
         })
@@ -124,7 +125,7 @@ fn blocks_of(chunk: ChunkIndex, pages: &ChunkPages, range: &Range<u64>) -> Vec<B
 /// Walks through a range of a volume. Listing the chunks costs one request for each probe and
 /// copyset, so the holes of a sparse volume cost nothing.
 pub(super) struct Scan<'a> {
-    /// Each with the chunks that it has listed, in order.
+    /// Each probe with the sorted list of chunks that it reported.
     probes: Vec<(Probe<'a>, Vec<ChunkIndex>)>,
     extra: &'a PageSet,
     /// If set, pages that are holes in both volumes are left out.

@@ -1,7 +1,7 @@
 //! The reading side of a copy: turns plans into batches.
 //!
-//! Invariant: all IO runs in tasks of its own. A receiver may stop polling for minutes, and an IO
-//! that nobody polls would keep its locks and run into its timeout.
+//! Invariant: all IO runs in spawned tasks. The receiver may stop polling for minutes, and an IO
+//! future that nobody polls would keep its locks and time out.
 
 use super::batch::{Batch, Run};
 use super::error::CopyError;
@@ -21,8 +21,9 @@ pub(super) const REQUESTS_PER_BATCH: usize = 32;
 
 type Task<T> = AbortOnDrop<Result<T, IoError>>;
 
-/// The batches that turn `base` into `source`. They tile the bytes from `from` to the source's end,
-/// so an unchanged volume gives one empty batch. The stream ends after its first error.
+/// Returns the batches that turn `base` into `source`. They cover the bytes from `from` to the end
+/// of the source without gaps, so an unchanged volume yields one empty batch. The stream ends after
+/// its first error.
 ///
 /// It starts to read at once, on the current runtime, and stops when it is dropped.
 pub fn changes(
@@ -132,8 +133,8 @@ pub(super) async fn read(volume: &Volume, range: &Range<u64>) -> Result<Bytes, I
     })
 }
 
-/// Reads content that is about to be replaced, as far as the volume reaches. Its damage must not
-/// stop the copy that repairs it.
+/// Reads content that is about to be replaced, up to the end of the volume. Returns `None` if it is
+/// corrupt, because corruption must not stop the copy that would repair it.
 pub(super) async fn read_if_intact(
     volume: &Volume,
     range: &Range<u64>,

@@ -1,4 +1,4 @@
-//! The writing side of a copy. It does not trust its batches.
+//! The writing side of a copy. It validates the ranges of its batches instead of trusting them.
 //!
 //! Invariants: all bytes below a reported offset are durable. A copy succeeds only if its batches
 //! have covered the whole range, each byte once. Writing a batch again changes nothing.
@@ -44,7 +44,8 @@ pub fn apply<'a, E: From<CopyError> + Send + 'a>(
         if range.start > range.end {
             return Err(CopyError::Mismatch("it resumes beyond the end").into());
         }
-        // First, so that an offset at the end means that nothing is left to do.
+        // Zero the tail first, so that an offset at the end of the range means that the copy is
+        // done.
         zero(target, range.end..size_bytes).await.map_err(CopyError::Write)?;
         let mut done = Progress { offset: range.start, data_bytes: 0 };
         let mut rest = range;
@@ -101,8 +102,9 @@ fn write_batch(target: &Volume, batch: Batch) -> IoFuture<'_, Progress> {
     })
 }
 
-/// What a full copy must write: zeros between the data, and the data that the target lacks. So the
-/// target continues sharing equal pages with its snapshots and its parent.
+/// Returns what a full copy must write: zeros between the data, and the data that differs in the
+/// target. Equal pages are not rewritten, so they stay shared with the target's snapshots and
+/// parent.
 async fn differing_runs(
     target: &Volume,
     mut rest: Range<u64>,

@@ -1,5 +1,6 @@
-//! Carries mirrors between two sites. The two MDSes decide everything, and this code has no state
-//! that a successor needs. See `docs/internals/mirroring.md`.
+//! Transfers mirrored volumes between two sites. The MDS of each site makes all decisions and keeps
+//! all durable state, so another worker can take over at any time. See
+//! `docs/internals/mirroring.md`.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -28,12 +29,12 @@ use ogee_client::Cluster;
 use std::convert::Infallible;
 use std::time::Duration;
 
-/// A stop must not wait for an MDS that is down.
+/// Limits the release of claims, so that a shutdown does not wait for an unreachable MDS.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves all paired peers, and pulls from them, until it is dropped. It reports its failures to
-/// the MDS. `cluster` needs [`ogee_client::Workload::Bulk`] and an IO timeout. The caller runs
-/// `peers`. `worker` is a random number that names this process.
+/// Answers requests from all paired peers, and pulls syncs from them, until the future is dropped.
+/// Failures are reported to the MDS. `cluster` must use [`ogee_client::Workload::Bulk`] and an IO
+/// timeout. The caller must keep `peers` running. `worker` is a random id for this process.
 pub fn run(cluster: Cluster, peers: Peers, worker: u64) -> BoxFuture<'static, Infallible> {
     Box::pin(async move {
         tokio::select! {
@@ -43,8 +44,8 @@ pub fn run(cluster: Cluster, peers: Peers, worker: u64) -> BoxFuture<'static, In
     })
 }
 
-/// Lets another worker continue at once, after [`run`] was dropped. If this fails, the claims
-/// lapse.
+/// Releases this worker's claims after [`run`] was dropped, so that another worker can take over at
+/// once. If the release fails, the claims expire by themselves.
 pub fn release(cluster: Cluster, worker: u64) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let _ = tokio::time::timeout(RELEASE_TIMEOUT, secondary::release(&cluster, worker)).await;

@@ -57,7 +57,7 @@ impl RemoteSite {
         };
         if let Some(wire) = self.take_idle() {
             match ask(wire).await {
-                // The source may have closed it, or restarted.
+                // Retry on a new connection. The source may have closed the idle one, or restarted.
                 Err(MirrorError::Link(_)) => {}
                 answered => return answered,
             }
@@ -77,7 +77,7 @@ impl RemoteSite {
         Ok((answer, carried))
     }
 
-    /// The batches that a copy lacks. Adds their bytes on the link to `carried`.
+    /// Streams the batches that `copy` still needs. Adds their size on the wire to `carried`.
     pub(super) fn changes<'a>(
         &'a self,
         copy: &'a m::MirrorCopy,

@@ -1,7 +1,9 @@
-//! For each peer: claims it, exchanges catalogs with it, and starts what the MDS plans.
+//! The secondary site's side of mirroring. For each peer, a worker claims the peer at the MDS,
+//! exchanges catalogs with it, and starts the syncs and checks that the MDS plans.
 //!
-//! The claim only saves work, because the MDS fences each sync. Invariant: a check that fails stays
-//! unanswered, so it neither hides a split brain nor makes one up.
+//! The claim only avoids duplicate work; safety comes from the MDS fencing each sync. Invariant: a
+//! check for divergence that fails is left unanswered, so that an error neither hides a split brain
+//! nor reports a false one.
 
 use super::error::{MirrorError, Result};
 use super::local;
@@ -23,19 +25,21 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep, sleep_until, timeout_at};
 
-/// Between two looks at the peers, and between two requests for a claim.
+/// The interval at which to list the peers, and to request or renew a claim.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// An exchange ends after so many of those intervals, even if the source says that it is busy.
+/// A catalog exchange fails after this many poll intervals, even if the source says that it is
+/// busy.
 const EXCHANGE_POLLS_MAX: u32 = 60;
 /// The longest pause after a plan with checks.
 const CHECK_PAUSE: Duration = Duration::from_secs(1);
 
-/// A worker whose IO times out may be the only one that is cut off from the disks. It rests for
-/// longer than a claim lasts, so that another can take over. It does so rarely, as it may be alone.
+/// If a worker's IO times out, it may be the only one that cannot reach the chunkservers. It then
+/// pauses for longer than a claim lasts, so that another worker can take over. Such pauses are
+/// rare, because there may be no other worker.
 const REST: Duration = Duration::from_secs(20);
 const REST_INTERVAL_MIN: Duration = Duration::from_mins(5);
 
-/// For each peer. Syncs and copies together stay below the peer's limit of connections.
+/// Limits for each peer. Syncs and copies together stay below the peer's connection limit.
 const SYNCS_MAX: usize = 32;
 const COPIES_MAX: usize = 24;
 const CHECKS_MAX: usize = 64;
@@ -45,7 +49,8 @@ pub(super) async fn pull(cluster: &Cluster, peers: &Peers, worker: u64) -> Infal
     loop {
         match cluster.mds().list_peers().await {
             Ok(mut list) => {
-                // Not by its state: the old keys still work while a new token is open.
+                // Select peers by fingerprint, not by state, because the old keys still work while
+                // a new pairing token is outstanding.
                 list.peers.retain(|peer| !peer.fingerprint.is_empty());
                 workers.retain(|id, _| list.peers.iter().any(|peer| peer.id == *id));
                 for peer in list.peers {
@@ -61,8 +66,9 @@ pub(super) async fn pull(cluster: &Cluster, peers: &Peers, worker: u64) -> Infal
     }
 }
 
-/// After a failed exchange, any worker may take the claim. This one has no time, so a promotion
-/// that waits does not take it for news of the peer.
+/// Releases this worker's claims by reporting a failed exchange, after which any worker may take
+/// the claim. The report has no timestamp, so that a waiting promotion does not mistake it for
+/// fresh information about the peer.
 pub(super) async fn release(cluster: &Cluster, worker: u64) -> Result<()> {
     for peer in cluster.mds().list_peers().await?.peers {
         let failure = "the snapclone that pulled it has stopped".to_owned();
@@ -82,7 +88,7 @@ enum Finished {
 
 struct PeerWorker {
     puller: Arc<Puller>,
-    /// Catalogs have a connection of their own, so that each is compressed against the last.
+    /// Catalogs use a separate connection, so that each is compressed against the previous one.
     catalogs: RemoteSite,
     pace: Pace,
     tasks: JoinSet<Finished>,
@@ -93,7 +99,7 @@ struct PeerWorker {
     verify_throttle: Arc<Throttle>,
     has_timed_out: bool,
     rested: Option<clock::Instant>,
-    /// For the next plan.
+    /// Results to report to the MDS with the next request for a plan.
     failures: Vec<m::MirrorFailure>,
     checked: Vec<m::MirrorCheck>,
     verified: Option<m::MirrorSlice>,
@@ -151,7 +157,7 @@ impl PeerWorker {
         if !claim.granted {
             self.stop_syncs.send_replace(());
             sleep(rng::jitter(POLL_INTERVAL)).await;
-            // The results would be stale by the time this worker has the claim again.
+            // Discard the results, because they would be stale by the time we have the claim again.
             self.collect();
             self.failures.clear();
             self.checked.clear();
@@ -168,7 +174,8 @@ impl PeerWorker {
         let mut plan = self.plan(exchanged).await?;
         let mut pause = Duration::from_millis(plan.wait_ms.into());
         if !plan.checks.is_empty() {
-            // A failback waits for the answers, and the next checks come only with an exchange.
+            // Shorten the pause, because a failback is waiting for the results, and further checks
+            // are planned only after the next exchange.
             pause = pause.min(CHECK_PAUSE);
         }
         let next_turn = clock::now() + pause;
@@ -183,7 +190,8 @@ impl PeerWorker {
         Ok(())
     }
 
-    /// Reports to the MDS, and starts what it plans. Without an exchange, the last one counts.
+    /// Reports to the MDS, and starts what it plans. If `exchanged` has no result of a catalog
+    /// exchange, the MDS uses the previous one.
     async fn plan(&mut self, exchanged: m::PlanMirrorSyncsRequest) -> Result<m::MirrorPlan> {
         self.collect();
         let request = m::PlanMirrorSyncsRequest {
@@ -202,12 +210,12 @@ impl PeerWorker {
         Ok(plan)
     }
 
-    /// Keeps the claim meanwhile, because the link may be slow.
+    /// Exchanges catalogs with the peer. Renews the claim meanwhile, because the link may be slow.
     async fn exchange(&self, ours: &m::MirrorCatalog) -> Result<m::MirrorCatalog> {
         let renewals = async {
             for _ in 0..EXCHANGE_POLLS_MAX {
                 sleep(POLL_INTERVAL).await;
-                // The plan tells if the claim is lost.
+                // Ignore errors: the next plan shows whether the claim was lost.
                 let _ = self.claim().await;
             }
         };
@@ -218,7 +226,8 @@ impl PeerWorker {
     }
 
     fn start(&mut self, plan: m::MirrorPlan) {
-        // The source learns the limit when a read begins, so a new one restarts the reads.
+        // The source learns the bandwidth limit when a read begins, so restart the syncs when the
+        // limit changes.
         if plan.paused || plan.bandwidth != self.pace.rate() {
             self.stop_syncs.send_replace(());
             self.pace.set_rate(plan.bandwidth);
@@ -257,7 +266,7 @@ impl PeerWorker {
     }
 
     fn record(&mut self, joined: Result<Finished, JoinError>) {
-        // A panic stops the daemon, so only the end of the runtime gives an error.
+        // A panic stops the daemon, so a join error only means that the runtime is shutting down.
         let Ok(finished) = joined else { return };
         let peer = self.puller.peer.0;
         match finished {

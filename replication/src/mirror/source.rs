@@ -1,7 +1,7 @@
-//! Answers the calls of secondaries.
+//! The primary site's side of mirroring: answers the requests of secondary sites.
 //!
-//! Invariant: a peer never names what this site opens. Every call goes to the MDS with the id of
-//! the authenticated peer, and only the MDS's answer is opened.
+//! Invariant: a peer cannot choose what this site opens. Every request is passed to the MDS with
+//! the id of the authenticated peer, and only the snapshot in the MDS's reply is opened.
 
 use super::error::{MirrorError, Result};
 use super::local;
@@ -24,11 +24,11 @@ use tokio::task::JoinSet;
 
 /// During a read, the MDS is asked this often whether the peer may continue.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Batches of one read that are being compressed.
+/// The most batches of one read that are compressed concurrently.
 const ENCODING_MAX: usize = 2;
-/// Calls of one peer that the MDS works on.
+/// The most concurrent requests for an offer that one peer can cause at the MDS.
 const MDS_CALLS_MAX: usize = 8;
-/// How often the MDS may ask for checks before it makes an offer.
+/// How many times the MDS may ask for checks instead of making an offer, before the request fails.
 const OFFER_ATTEMPTS: usize = 4;
 
 /// Serves one peer. Clones share its limits.
@@ -71,7 +71,7 @@ impl PeerService {
             let (kind, body) = wire.receive_frame(&Pace::default()).await?;
             match kind {
                 FrameKind::Catalog => {
-                    // A catalog is large in memory, so it waits as it came.
+                    // A decoded catalog takes much memory, so decode it only once it is our turn.
                     let turn = wire.prepare(async { Ok(self.catalogs.acquire().await) }).await?;
                     let theirs = wire.decode(&body)?;
                     let ours = wire.prepare(self.exchange(theirs)).await?;
@@ -115,7 +115,8 @@ impl PeerService {
             }
             request.checked.clear();
             for check in reply.checks {
-                // In doubt the MDS takes a snapshot. Reading that reports a lasting error.
+                // If the check fails, report a difference, so that the MDS takes a new snapshot. A
+                // persistent error is then reported when that snapshot is read.
                 let differs = local::differs(&self.cluster, &check).await.unwrap_or(true);
                 request.checked.push(m::MirrorCheck { differs, ..check });
                 if differs {
@@ -147,7 +148,8 @@ impl PeerService {
         let snapshot = permitted.snapshot.ok_or(MirrorError::Unsettled)?;
         let source = self.open(&snapshot, permitted.data_key).await?;
         let digests = Digests::of(&source, offset..end, read_bytes_max).await?;
-        // Reads of a snapshot that was deleted or salvaged meanwhile would show false differences.
+        // Confirm that the snapshot is still valid. If it was deleted or salvaged during the reads,
+        // the digests would show false differences.
         self.cluster.mds().open_mirror_read(open).await?;
         Ok(digests)
     }
@@ -177,8 +179,8 @@ impl PeerService {
             let next = async {
                 let beyond = MirrorError::Protocol("a read beyond the end");
                 let batch = batches.try_next().await?.ok_or(beyond)?;
-                // The last check comes after the last read, so it sees any salvage that corrupted
-                // one.
+                // Always recheck after the last read, to detect a salvage that may have corrupted
+                // any of the reads.
                 if batch.is_last || permitted.elapsed() >= RECHECK_INTERVAL {
                     self.permit(request).await?;
                     permitted = clock::now();

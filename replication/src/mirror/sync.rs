@@ -1,7 +1,8 @@
 //! One sync of one group: get an offer, copy its changes into the secondaries, and commit.
 //!
-//! Invariants: a sync is committed only after every copy has reached its end. A noted offset has
-//! only durable writes before it. The MDS fences a sync by its holder, so it may end anywhere.
+//! Invariants: a sync is committed only after every copy is complete. All writes below an offset
+//! that was reported to the MDS are durable. The MDS fences each sync by its holder id, so the
+//! worker may stop at any point.
 
 use super::error::{MirrorError, Result};
 use super::local;
@@ -23,7 +24,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
-/// After a kill, about this much time of a copy is repeated.
+/// How often progress is saved. After a crash, about this much copying is repeated.
 const NOTE_INTERVAL: Duration = Duration::from_secs(2);
 /// Volumes of one sync that are copied at once.
 const COPIES_PER_SYNC: usize = 4;
@@ -34,14 +35,14 @@ pub(super) struct Puller {
     pub(super) peer: PeerId,
     pub(super) worker: u64,
     pub(super) source: RemoteSite,
-    /// A permit for each volume that may be copied now.
+    /// Limits how many volumes of this peer are copied at once.
     pub(super) copies: Semaphore,
 }
 
 pub(super) struct Sync {
     puller: Arc<Puller>,
     pace: Pace,
-    /// What the MDS has begun, with the present offsets.
+    /// The copies that the MDS has started, with their current offsets.
     progress: Mutex<m::NoteMirrorSyncRequest>,
     has_news: AtomicBool,
     attached: Mutex<BTreeMap<u64, Volume>>,
@@ -60,7 +61,8 @@ impl Sync {
         }
     }
 
-    /// Runs until it is done or fails, or until `stop` changes. A later sync resumes it.
+    /// Runs the sync until it completes or fails, or until `stop` changes. A later sync resumes an
+    /// unfinished one.
     pub(super) async fn run(
         self,
         request: m::MirrorSyncRequest,
@@ -70,7 +72,7 @@ impl Sync {
             result = Box::pin(self.pull(request)) => result,
             _ = stop.changed() => Ok(()),
         };
-        // If these fail, the next sync repeats some work, and ends the attaches.
+        // Errors are harmless here: the next sync repeats some work, and ends the attaches.
         let _ = self.note().await;
         let attached = std::mem::take(&mut *self.attached.lock());
         let detaches: Vec<_> = attached.values().map(Volume::detach).collect();
@@ -164,7 +166,8 @@ impl Sync {
         }
     }
 
-    /// Tells the MDS where to resume. The copies continue while it is away.
+    /// Saves the offsets at which to resume in the MDS. Transient errors are ignored, so that the
+    /// copies continue while the MDS is unreachable.
     async fn note(&self) -> Result<()> {
         if !self.has_news.swap(false, Ordering::Relaxed) {
             return Ok(());

@@ -1,7 +1,7 @@
 //! Compares one slice of a secondary with the same sync at the source.
 //!
-//! The MDS names the slices and keeps the results. Invariant: a slice that fails reports nothing
-//! but its error, so it neither hides a difference nor makes one up.
+//! The MDS chooses the slices and stores the results. Invariant: a comparison that fails reports
+//! only its error, so that it neither hides a difference nor reports a false one.
 
 use super::error::Result;
 use super::local;
@@ -19,7 +19,8 @@ pub(super) const PERIODIC_RATE: u64 = 8 << 20;
 const PERIODIC_BYTES_MIN: u64 = PERIODIC_RATE / 2;
 const PERIODIC_BYTES_MAX: u64 = 4 * PERIODIC_RATE;
 
-/// Returns the slice with its result filled in. `periodic` paces it unless an admin waits.
+/// Returns the slice with its result filled in. `periodic` limits the read rate, unless an admin
+/// has requested the verification.
 pub(super) async fn verify(
     puller: &Puller,
     slice: m::MirrorSlice,
@@ -31,7 +32,8 @@ pub(super) async fn verify(
     }
     let compared = Box::pin(compare(puller, &slice, read_bytes_max)).await;
     if !slice.is_requested {
-        // The source reports its own reads, so it must not be able to claim arbitrarily many.
+        // Clamp the charge. The source reports its own bytes, and could otherwise stall
+        // verification by claiming a huge number.
         let read_bytes = compared.as_ref().map_or(0, |compared| compared.read_bytes);
         periodic.pass(read_bytes.clamp(PERIODIC_BYTES_MIN, 2 * PERIODIC_BYTES_MAX)).await;
     }

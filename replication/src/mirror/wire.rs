@@ -1,8 +1,8 @@
 //! The frames between two sites. `docs/internals/mirroring.md` has their bytes.
 //!
-//! Invariants: nothing that the other site sends makes this one allocate without a bound. A
-//! timeout counts from the last byte, so a slow link is no dead one. After an error, or a call that
-//! was dropped, a [`Wire`] must not be used again.
+//! Invariants: nothing that the other site sends causes an unbounded allocation. Timeouts count
+//! from the last byte transferred, so that a slow link is not mistaken for a dead one. After an
+//! error or a cancelled call, a [`Wire`] must not be used again.
 
 use super::error::{MirrorError, Result};
 use crate::Throttle;
@@ -19,23 +19,25 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// A source that works on an answer says so this often.
+/// How often a source sends a `Busy` frame while it prepares an answer.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
-/// Without a byte for so long, a connection is dead. The source closes idle ones then, too.
+/// A connection that receives no byte for this long is dead. The source also closes idle
+/// connections after this time.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// A secondary stops reading while its own cluster is slow. So a sender waits longer.
+/// The timeout for sending. It is longer, because a secondary stops reading while its own cluster
+/// is slow.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
-/// Before and after compression. The MDS takes no larger message.
+/// The largest message, before and after compression. The MDS accepts no larger one.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 const _: () = assert!(ENCODED_BYTES_MAX <= MESSAGE_BYTES_MAX);
 /// The window of zstd holds two messages.
 const WINDOW_LOG: u32 = MESSAGE_BYTES_MAX.ilog2() + 1;
-/// More than a message of real entries can hold.
+/// The most fields in a catalog. A message of valid entries reaches its size limit first.
 const ENTRIES_MAX: usize = MESSAGE_BYTES_MAX / 32;
-/// Under a limit, all connections together send this many pieces in a second.
+/// Under a bandwidth limit, all connections together send this many pieces per second.
 const PIECES_PER_SECOND: u64 = 16;
-/// More than an offered volume has, with all its labels, hosts and templates.
+/// The most fields of an offered volume; enough for all its labels, hosts and templates.
 const VOLUME_FIELDS_MAX: usize = 256;
 const SECTOR_BYTES_MIN: u64 = 512;
 const HEADER_BYTES: usize = 5;
@@ -116,8 +118,8 @@ fn has_few_fields(mut bytes: &[u8], max: usize) -> bool {
 pub(super) trait SiteMessage: Message + Default {
     const KIND: FrameKind;
 
-    /// Whether its lists are short enough. An element of two bytes may take hundreds in memory, so
-    /// this counts them without decoding them.
+    /// Whether the encoded message's lists are within their limits. An element of two bytes may
+    /// take hundreds in memory, so this counts the elements without decoding them.
     fn is_bounded(bytes: &[u8]) -> bool;
 }
 
@@ -195,7 +197,8 @@ impl Pace {
         self.throttle.set_rate(rate);
     }
 
-    /// Connections take turns in pieces so small that none of them looks silent.
+    /// The size of the pieces in which connections share the bandwidth. They are small, so that no
+    /// connection is silent long enough to time out.
     fn piece_bytes(&self) -> usize {
         match self.rate {
             0 => usize::MAX,
@@ -207,7 +210,7 @@ impl Pace {
 /// One connection. It carries one call at a time.
 pub(super) struct Wire<S> {
     stream: S,
-    /// A message is compressed against the one before it. So a catalog costs by what has changed.
+    /// Each message is compressed against the previous one, so a catalog costs only its changes.
     last_sent: Vec<u8>,
     last_received: Vec<u8>,
     /// Bytes in both directions, since the owner has reset it.
@@ -310,8 +313,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
         M::decode(self.last_received.as_slice()).map_err(|_| malformed())
     }
 
-    /// The source's part of [`Wire::answer`]: awaits `work`, and tells the secondary if that takes
-    /// long or fails.
+    /// The source's counterpart of [`Wire::answer`]. Awaits `work`, sending `Busy` frames
+    /// meanwhile, and a `Failure` frame if it fails.
     pub(super) async fn prepare<T>(&mut self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let mut work = pin!(work);
         let unlimited = &Pace::default();

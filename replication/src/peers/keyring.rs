@@ -28,13 +28,13 @@ pub(super) struct Pairing {
     pub(super) name: String,
     pub(super) state: PeerState,
     pub(super) own: PeerKey,
-    /// Names the pairing, from its token until its end.
+    /// Identifies the pairing, from the creation of its token until its end.
     pub(super) own_public: PeerPublicKey,
     pub(super) theirs: PeerPublicKey,
-    /// Shown instead of `own` while we join.
+    /// Presented instead of `own` while we join with a token.
     pub(super) token_key: Option<PeerKey>,
     pub(super) addresses: Vec<String>,
-    /// What we say.
+    /// The greeting that we send to the peer.
     pub(super) greeting: m::PeerGreeting,
     /// A permit for each stream that the peer may still open. Closed when the pairing ends.
     pub(super) streams: Arc<Semaphore>,
@@ -79,7 +79,7 @@ impl Keyring {
         }
     }
 
-    /// Makes the keys newer than the start of this call.
+    /// Ensures that the keys were fetched from the MDS after this call began.
     async fn refresh(&self) -> Result<(), MdsCallError> {
         let asked = clock::now();
         let mut refreshed = self.refreshed.lock().await;
@@ -140,7 +140,7 @@ impl Keyring {
         self.pairings.borrow().iter().find(|pairing| test(pairing)).cloned()
     }
 
-    /// Asks the MDS before it says that there is none.
+    /// Finds a pairing. If none matches, refreshes the keys from the MDS and looks again.
     pub(super) async fn find(
         &self,
         test: impl Fn(&Pairing) -> bool,
@@ -166,14 +166,16 @@ impl Keyring {
         };
         self.mds.greet_peer(request).await?;
         if pairing.state != PeerState::Paired {
-            // The former keys have just ended.
+            // The greeting has completed a pairing and revoked the former keys, so fetch the new
+            // state.
             self.refresh().await?;
         }
         Ok(())
     }
 
-    /// Whether our own MDS has dropped a pairing that has just failed. That is no fault of the
-    /// peer. Our keys lag behind, so the first failure after a success asks the MDS.
+    /// Whether a connection failed because our own MDS has dropped the pairing, which is not the
+    /// peer's fault. Our copy of the keys may be stale, so the first failure after a success
+    /// refreshes it.
     pub(super) async fn has_just_ended(&self, pairing: &Pairing) -> bool {
         let key = pairing.own_public;
         let has_worked = self.contacts.lock().get(&key).is_some_and(|last| last.error.is_empty());

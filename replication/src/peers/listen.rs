@@ -20,15 +20,15 @@ use tokio::sync::{Mutex, mpsc, watch};
 const HANDSHAKES_MAX: usize = 256;
 /// How often this host's address is looked up again.
 const LOCATE_INTERVAL: Duration = Duration::from_secs(10);
-/// Before each MDS call for a client whose key we do not expect, and after a failed accept.
+/// The delay before each MDS call for a client with an unexpected key, which limits their rate.
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Where a snapclone listens for peers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Listen {
-    /// On port 7400 of all interfaces; only on loopback if the MDS is there.
+    /// On port 7400 of all interfaces, or only of loopback if the MDS is reached through loopback.
     Default,
-    /// There.
+    /// At this address.
     At(Address),
 }
 
@@ -74,7 +74,7 @@ pub(super) async fn serve(
                     place.send_if_modified(|old| old.replace(bound) != Some(bound));
                 }
                 Err(error) if place.borrow().is_none() => note_error(keyring, &error),
-                // A name server that is away must not close the port.
+                // Keep the last address, so that a DNS outage does not close the port.
                 Err(_) => {}
             }
             tokio::time::sleep(LOCATE_INTERVAL).await;
@@ -137,7 +137,8 @@ async fn accept_all(
     }
 }
 
-/// Returns no stream for a probe, and none for the holder of a token.
+/// Authenticates a connection. Returns no stream for a probe, or for a client that presents a
+/// pairing token.
 async fn admit(
     keyring: &Keyring,
     accepted: Accepted,
@@ -146,7 +147,8 @@ async fn admit(
     let hello = PinnedHello::read(accepted).await?;
     let found = keyring.find(|pairing| hello.expects(pairing.own_public)).await;
     let Some(pairing) = found.map_err(io::Error::other)? else {
-        // Another key tells the client that the pairing is gone, and not merely the server.
+        // Answer with a random key, so that the client learns that the pairing is gone, rather than
+        // assuming that the server is down.
         drop(hello.accept(&PeerKey::generate()).await);
         return Err(io::Error::other("it asks for a pairing that this cluster does not have"));
     };
@@ -164,7 +166,7 @@ async fn admit(
             return Ok(wants_stream.then(|| PeerStream::new(connection, &pairing, Some(permit))));
         }
         Ok(Err(_)) => (format!("at most {PEER_STREAMS_MAX} connections are allowed"), false),
-        // The details would tell an outsider about our network.
+        // Omit the details, which would tell an outsider about our network.
         Err(error) if error.kind.passes() => ("the MDS does not answer".to_owned(), false),
         Err(error) => (error.message, true),
     };

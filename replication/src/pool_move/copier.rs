@@ -1,8 +1,9 @@
 //! [`Copier`]: does the steps of one move, up to the switch.
 //!
-//! Invariants: it writes only what the MDS has named for its present attach. It writes a page of
-//! the live head only if every snapshot that is still to be copied will write that page again.
-//! It reports a snapshot as copied only after it has read the copy back and found it equal.
+//! Invariants: the copier writes only what the MDS has assigned to its current attach of the
+//! target. It copies a page of the live volume (the *head*) only if every snapshot that is still to
+//! be copied will overwrite that page. It reports a snapshot as copied only after it has read the
+//! copy back and found it equal.
 
 use super::pacer::{Pacer, Pass};
 use crate::Throttle;
@@ -23,15 +24,15 @@ use std::time::Duration;
 /// Bounds of the pause after an error.
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(10);
-/// After so many passes that new snapshots have prolonged, the MDS delays further ones.
+/// Once new snapshots have prolonged this many passes, ask the MDS to delay further snapshots.
 const OVERTAKEN_MAX: u32 = 2;
-/// That helps only with passes as short as this.
+/// Snapshots are delayed only if the last pass was shorter than this. Otherwise it would not help.
 const SHORT_PASS: Duration = Duration::from_secs(3);
-/// After so long without a copy, the pacer starts over.
+/// If nothing was copied for this long, the pacer starts over.
 const LONG_WAIT: Duration = Duration::from_secs(30);
-/// Batches of the head that are checked at once.
+/// The number of batches for which we check concurrently that the head has no new snapshot.
 const CHECKS_PARALLEL: usize = 16;
-/// A comparison that takes longer is shown in the task, because its progress stands still.
+/// A comparison that takes longer is shown in the task's status, to explain the lack of progress.
 const LONG_COMPARISON: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
@@ -65,7 +66,7 @@ impl MoveError {
         if let Self::Copy(error) = self { error.io_kind() } else { None }
     }
 
-    /// Whether the move fails. After any other error it tries again, until somebody cancels it.
+    /// Whether this error fails the move. Other errors are retried until the move is cancelled.
     pub(super) fn is_final(&self) -> bool {
         use IoErrorKind::{Corrupt, Lost, NoSpace};
         matches!(self, Self::Mds(error) if error.kind == MdsErrorKind::NoSpace)
@@ -73,7 +74,7 @@ impl MoveError {
             || matches!(self.io_kind(), Some(NoSpace | Corrupt | Lost))
     }
 
-    /// For the task's result.
+    /// A one-line message for the task's result.
     pub(super) fn line(&self) -> String {
         if self.io_kind() == Some(IoErrorKind::NoSpace) {
             return "the new pool is low on space; free some or add disks, and try again"
@@ -86,7 +87,7 @@ impl MoveError {
 
 type Result<T> = std::result::Result<T, MoveError>;
 
-/// How far a step has come. As `SNAPSHOT COPIED COMPARED` it is the task's note.
+/// The progress of a step. It is saved in the task's note as `SNAPSHOT COPIED COMPARED`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct ResumePoint {
     snapshot: u64,
@@ -114,10 +115,12 @@ pub(super) struct MoveStatus {
     pub(super) total_bytes: u64,
     pub(super) waits_for: String,
     pub(super) resume: ResumePoint,
-    /// The copy takes new space until `done_bytes` is here. Later passes mostly overwrite.
+    /// The copy needs new space until `done_bytes` reaches this value. Later passes mostly
+    /// overwrite.
     grows_until_bytes: u64,
     guest_rate: u64,
-    /// From an IO error until the next progress, because each try may hang for its whole timeout.
+    /// Set from an IO error until the next progress, so that the error stays visible while a retry
+    /// hangs for its whole timeout.
     is_stuck: bool,
     comparing_since: Option<Instant>,
 }
@@ -170,7 +173,8 @@ impl MoveTask {
         }
     }
 
-    /// Checks the room, and renews the guest's limit. A move that waits does not slow its guest.
+    /// Has the MDS check the new pool's free space, and renews the limit on the guest's write rate.
+    /// The limit is lifted while the move is waiting.
     pub(super) async fn pace(&self) -> Result<()> {
         let status = self.status.lock().clone();
         let request = m::PacePoolMoveRequest {
@@ -182,7 +186,7 @@ impl MoveTask {
         Ok(())
     }
 
-    /// Records the progress for a successor. Without it, that only copies more.
+    /// Saves the progress for the next worker. A failure is harmless: that worker just copies more.
     pub(super) async fn save(&self) {
         let MoveStatus { done_bytes, total_bytes, resume, .. } = self.status.lock().clone();
         let request = m::NoteServiceTaskRequest {
@@ -215,8 +219,9 @@ impl MoveTask {
         Ok((source, base))
     }
 
-    /// Fails if the volume has got a snapshot or another head since the MDS named `step`. What was
-    /// read before this call may then be newer than that snapshot, and would end up in its copy.
+    /// Fails if the volume has a new snapshot or head layer since the MDS assigned `step`. Data
+    /// that was read before this call could then be newer than that snapshot, and would end up in
+    /// its copy.
     async fn require_same_head(&self, step: &m::PoolMoveStep) -> Result<()> {
         let request = m::FindVolumeRequest { volume: self.volume, even_if_deleted: false };
         let now = self.cluster.mds().find_volume(request).await?;
@@ -228,7 +233,7 @@ impl MoveTask {
 pub(super) struct Copier<'a> {
     task: &'a MoveTask,
     target: Option<Volume>,
-    /// For the MDS, in the next request.
+    /// Results to send to the MDS with the next request.
     report: m::AdvancePoolMoveRequest,
     /// The MDS's estimate for the first pass.
     planned_bytes: Option<u64>,
@@ -276,7 +281,8 @@ impl<'a> Copier<'a> {
                 Err(error) => {
                     let why = error.line();
                     tracing::info!(target: "controlpath", task = self.task.holder.id, why, "the move waits");
-                    // Writes may be in flight. The next attach fences them.
+                    // After a write error, writes may still be in flight. Drop the target, so that
+                    // the next attach fences them.
                     self.target.take_if(|_| matches!(error, MoveError::Copy(CopyError::Write(_))));
                     self.task.status.lock().waits_for = format!("its next try, because {why}");
                     self.task.status.lock().is_stuck |= error.io_kind().is_some();
@@ -343,7 +349,8 @@ impl<'a> Copier<'a> {
             self.pacer.start_over();
             task.status.lock().guest_rate = 0;
         }
-        // Only the first pass gives way to guests. Later ones must outrun this one.
+        // Only the first pass yields to guest IO. Later passes must copy faster than the guest
+        // writes.
         for volume in [source, target] {
             volume.set_urgent(self.pacer.last_pass().is_some());
         }
@@ -384,8 +391,8 @@ impl<'a> Copier<'a> {
         ends_pass: bool,
     ) -> Result<()> {
         let task = self.task;
-        // One full comparison catches what the records of changes have missed. A new worker also
-        // needs it if no snapshot of the target reveals what its predecessor has written there.
+        // Compare everything once, to catch anything that the records of changes have missed. A new
+        // worker must also do so if no snapshot of the target shows what the previous worker wrote.
         let compares_all =
             !self.has_compared_all && (ends_pass || (step.base != 0 && step.base_copy == 0));
         let scope = if compares_all { Scope::Everything } else { self.scope(step, base).await? };
@@ -434,7 +441,8 @@ impl<'a> Copier<'a> {
         self.pass_began = clock::now();
         self.pass_end = None;
         self.planned_bytes = Some(0);
-        // With the limit, the guest would have to be slowed below it.
+        // Lift the user's bandwidth limit after the first pass. Otherwise the guest would have to
+        // be slowed to below that limit for the copy to catch up.
         self.throttle.set_rate(0);
     }
 
@@ -443,7 +451,7 @@ impl<'a> Copier<'a> {
         let (head, base) = self.task.open_source(step).await?;
         head.set_urgent(true);
         target.set_urgent(true);
-        // This also opens the connections, which must not happen under the hold.
+        // Measuring also opens the connections, which would take too long during the write hold.
         let left_bytes = copy::measure(&head, &base).await?;
         self.task.status.lock().note_progress();
         self.report.catch_up = true;
@@ -451,8 +459,8 @@ impl<'a> Copier<'a> {
             return Ok(false);
         }
         if !step.is_marked {
-            // The mark says that the copy is complete, so it comes as late as possible. The
-            // copysets need a heartbeat to record it, which is too long to wait under the hold.
+            // The mark declares the copy complete, so set it as late as possible. It must still
+            // precede the write hold, because the copysets need a heartbeat interval to record it.
             self.report.catch_up = false;
             self.report.mark_filled = true;
             return Ok(false);
@@ -466,7 +474,8 @@ impl<'a> Copier<'a> {
         self.report.catch_up = false;
         let hold = task.cluster.mds().hold_pool_move(request).await?;
         match self.switch(step, hold.token, &head, &base, target).await {
-            // An outage must not pass for a slow copy, or the holds after it would be longer.
+            // Count a miss only if the hold has expired. If an outage were mistaken for a slow
+            // copy, later holds would be longer than necessary.
             Err(MoveError::Mds(e)) if e.kind == MdsErrorKind::InUse && began.elapsed() >= limit => {
                 tracing::info!(target: "controlpath", task = task.holder.id, left_bytes,
                     why = e.message, "the move needs another pass");
@@ -477,7 +486,7 @@ impl<'a> Copier<'a> {
         self.copied_at = clock::now();
         self.pacer.missed();
         task.status.lock().guest_rate = self.pacer.guest_rate();
-        // The guest stays slowed, but runs for at least as long as it has paused.
+        // Keep the guest's rate limit, but let it run for at least as long as it was paused.
         task.pace().await?;
         tokio::time::sleep(limit).await;
         Ok(false)

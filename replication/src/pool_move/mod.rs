@@ -1,7 +1,8 @@
 //! The worker that moves volumes to another pool. See `docs/internals/pool-moves.md`.
 //!
-//! It takes the service tasks of kind `move`, and does the steps that the MDS names. Invariant: it
-//! may stop at any moment. The MDS has all that a successor needs, and undoes a move by itself.
+//! The worker takes service tasks of kind `move`, and executes the steps that the MDS assigns.
+//! Invariant: it may stop at any moment, because the MDS has all the state that the next worker
+//! needs, and can undo a move without a worker.
 
 mod copier;
 mod pacer;
@@ -18,13 +19,13 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// A worker takes no further move while it copies so many.
+/// A worker takes no further move while this many are actively copying.
 const WORKING_MAX: usize = 4;
-/// The same, counting those that wait.
+/// The most moves that a worker holds, including those that are waiting.
 const TAKEN_MAX: usize = 64;
-/// Between two requests for a task, and between two renewals.
+/// The pause between requests for a new task, and between renewals of a task's lease.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// An MDS that is away must not hold up a shutdown.
+/// Limits the call that ends a task, so that an unreachable MDS does not delay a shutdown.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Carries out moves until `stop` turns true or is dropped, and then releases them. `cluster`
@@ -109,7 +110,8 @@ async fn attend(task: Arc<MoveTask>, mut stop: watch::Receiver<bool>) {
     }
 }
 
-/// Safety rests on fences, so the work continues while the MDS is silent.
+/// Renews the task's lease, and returns once the MDS says that we have lost the task. The move
+/// continues while the MDS is unreachable, because its safety depends on fences, not on the lease.
 async fn renew_until_lost(task: &MoveTask) {
     loop {
         sleep(INTERVAL).await;
@@ -127,7 +129,8 @@ async fn renew_until_lost(task: &MoveTask) {
     }
 }
 
-/// Keeps the guest's limit alive and saves the progress, until the new pool lacks room.
+/// Periodically renews the limit on the guest's write rate and saves the progress. Returns an error
+/// when the new pool runs out of space.
 async fn pace_until_full(task: &MoveTask) -> MoveError {
     const SAVE_EVERY: u64 = 5;
     let mut saved = task.status.lock().resume;

@@ -1,31 +1,33 @@
-//! [`Pacer`]: decides when a move tries its switch, and how much it slows the guest. Pure.
+//! [`Pacer`] decides when a pool move attempts its switch, and how much it limits the guest's write
+//! rate. It does no IO.
 //!
-//! A *pass* copies what the guest wrote during the one before. Invariants: a guest is not slowed
-//! while the passes shrink by themselves. A hold gets longer only when slowing did not help.
+//! Each *pass* copies what the guest wrote during the previous pass. Invariants: the guest is not
+//! slowed while the passes shrink by themselves. The write hold gets longer only when slowing the
+//! guest did not help.
 
 use ogee_client::limits::SLOWDOWN_GENTLE_MIN;
 use ogee_common::limits::HOLD_MAX;
 use std::time::Duration;
 
-/// The longest pause of a guest, without the switch itself.
+/// The normal limit on a write hold, not counting the switch itself.
 const HOLD: Duration = Duration::from_millis(600);
-/// The part of it that the copy should take.
+/// The part of the hold that the final copy should take.
 const LAST_COPY: Duration = Duration::from_millis(200);
-/// The same for a guest that would otherwise be slowed further.
+/// The target for the final copy if the guest is already slowed, to avoid slowing it further.
 const LAST_COPY_IF_SLOWED: Duration = Duration::from_millis(400);
-/// So few changes are always worth a try.
+/// With at most this many bytes left to copy, a switch is always attempted.
 const LITTLE_BYTES: u64 = 128 << 10;
-/// Passes slow the guest to so many bytes a second.
+/// The lowest write rate, in bytes per second, to which lagging passes slow the guest.
 const GUEST_RATE_MIN: u64 = SLOWDOWN_GENTLE_MIN;
-/// Holds that may expire at that rate before they get longer, and the rate lower.
+/// How many holds may expire at `GUEST_RATE_MIN` before holds get longer and the rate lower.
 const MISSES_MAX: u32 = 5;
-/// How often the rate is then halved.
+/// After that, each expired hold halves the rate, at most this many times.
 const LAST_HALVINGS: u32 = 4;
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Pass {
     pub(super) bytes: u64,
-    /// With the waits for snapshots, and the comparison of the copy.
+    /// The duration of the pass, including waits for snapshots and the comparison of the copy.
     pub(super) took: Duration,
     pub(super) copying_took: Duration,
 }
@@ -34,7 +36,7 @@ pub(super) struct Pass {
 pub(super) struct Pacer {
     last: Option<Pass>,
     guest_rate: Option<u64>,
-    /// The guest wrote the present pass before it got that rate.
+    /// The rate has just changed, so the data of the current pass was written before it applied.
     is_rate_new: bool,
     /// Passes do not shrink even at the lowest rate.
     is_stuck: bool,
@@ -48,13 +50,13 @@ fn scaled(bytes: u64, time: Duration, per: Duration) -> u64 {
 }
 
 impl Pacer {
-    /// Bytes per second; 0 means no limit.
+    /// The limit on the guest's write rate in bytes per second; 0 means no limit.
     pub(super) fn guest_rate(&self) -> u64 {
         self.guest_rate.unwrap_or(0) >> self.misses.saturating_sub(MISSES_MAX).min(LAST_HALVINGS)
     }
 
-    /// The move has waited for long, and the guest has written freely. A rate that was meant for
-    /// the last seconds must not last through the long passes that follow.
+    /// Removes the rate limit after a long wait, during which the guest wrote freely. A limit that
+    /// was meant for the final seconds must not apply to the long passes that follow.
     pub(super) fn start_over(&mut self) {
         *self = Self { last: self.last, ..Self::default() };
     }
@@ -73,15 +75,16 @@ impl Pacer {
         }
     }
 
-    /// Gives the guest half of what it has written lately.
+    /// Limits the guest to half of its recent write rate, but not below `GUEST_RATE_MIN`.
     fn halve(&mut self, bytes: u64, time: Duration) {
         let seen = scaled(bytes, time, Duration::from_secs(1));
         let rate = GUEST_RATE_MIN.max(self.guest_rate.map_or(seen, |rate| rate.min(seen)) / 2);
         self.is_rate_new = self.guest_rate.replace(rate) != Some(rate);
     }
 
-    /// Whether `left_bytes` can probably be copied under a hold. Only a short pass tells, because
-    /// scattered pages take much longer than the first copy's long runs.
+    /// Whether `left_bytes` can probably be copied during a write hold. Only a short pass gives a
+    /// usable estimate, because scattered pages copy much more slowly than the long runs of the
+    /// first pass.
     pub(super) fn should_switch(&self, left_bytes: u64) -> bool {
         let time = if self.guest_rate.is_some() { LAST_COPY_IF_SLOWED } else { LAST_COPY };
         let fits = |pass: Pass| {
@@ -94,7 +97,7 @@ impl Pacer {
         HOLD_MAX.min(HOLD + HOLD / 2 * self.misses.saturating_sub(MISSES_MAX))
     }
 
-    /// A hold has expired.
+    /// Records that a write hold expired before the switch, and slows the guest further.
     pub(super) fn missed(&mut self) {
         self.misses += u32::from(self.guest_rate == Some(GUEST_RATE_MIN));
         let pass = self.last.unwrap_or_default();

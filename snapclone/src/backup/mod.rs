@@ -1,10 +1,10 @@
-//! The one procedure that backs up volumes of a cluster, for the command and for tasks.
+//! Backs up volumes of a cluster. The command line and service tasks share this procedure.
 //!
 //! The caller gets snapshots ([`take_snapshots`], [`find_snapshot`]), has [`Backup::copy`] store
 //! each, and deletes the temporary ones. If it dies first, the MDS deletes them.
 //!
-//! Invariants: once a snapshot is found, only ids refer to it. A clone's backup is whole without
-//! that of its parent, so a parent that cannot be read does not fail it.
+//! Invariants: once a snapshot has been looked up, it is referred to only by id. A clone's backup
+//! is complete without its parent's backup, so an unreadable parent does not make it fail.
 
 mod frozen;
 mod parents;
@@ -53,42 +53,43 @@ fn failed(action: impl Into<String>) -> impl FnOnce(MdsCallError) -> BackupError
     |error| BackupError::Call { action: action.into(), error }
 }
 
-/// Hears how a backup gets on.
+/// Receives the progress of a backup.
 pub trait BackupProgress: Sync {
-    /// The copy of a snapshot begins. A clone's parents come before the clone.
+    /// Called when the copy of a snapshot begins. A clone's parents are copied before the clone.
     fn begin(&self, snapshot: &m::Snapshot, is_parent: bool);
 
-    /// So many more bytes of that snapshot are done.
+    /// Called when `bytes` more bytes of the current snapshot are done.
     fn advance(&self, bytes: u64);
 
-    /// Something is amiss, and the backup continues.
+    /// Called for a problem that does not stop the backup.
     fn warn(&self, text: &str);
 }
 
 /// How and where to back up.
 #[expect(missing_debug_implementations, reason = "it holds a callback")]
 pub struct Backup<'a> {
-    /// Where the volumes are.
+    /// The cluster that has the volumes.
     pub cluster: &'a Cluster,
-    /// Where the backups go.
+    /// The repository that receives the backups.
     pub repo: &'a Repository,
-    /// Its name or URL, for people.
+    /// The repository's name or URL, for display.
     pub repository: &'a str,
     /// Why the backups are made.
     pub reason: BackupReason,
-    /// For a policy, its rules.
+    /// The retention rules, if a policy makes the backups.
     pub retention: Option<Retention>,
     /// Read all data, even if it is unchanged since the last backup.
     pub full: bool,
     /// Limits the bytes sent to the repository, also those of parents.
     pub throttle: &'a Throttle,
-    /// Who watches.
+    /// Receives progress and warnings.
     pub progress: &'a dyn BackupProgress,
 }
 
 impl Backup<'_> {
-    /// Backs up `snapshot`, after those of its clone parents that the repository lacks. `all` are
-    /// the snapshots of the same command or task; those of one instant form a group.
+    /// Backs up `snapshot`, after any of its clone parents that the repository lacks. `all` lists
+    /// the snapshots of the same command or task; those of one consistency point are recorded as a
+    /// group.
     pub async fn copy(
         &self,
         snapshot: &m::Snapshot,
@@ -118,7 +119,7 @@ impl Backup<'_> {
         self.export(snapshot, &earlier, source, guard).await
     }
 
-    /// Tells the MDS of a good backup, for its status. Idempotent.
+    /// Reports a successful backup to the MDS, which shows it in the volume's status. Idempotent.
     pub async fn note(&self, index: &Index) -> Result<()> {
         let backup = Some(m::LastBackup {
             repository: self.repository.to_owned(),
@@ -133,7 +134,8 @@ impl Backup<'_> {
         }
     }
 
-    /// Describes a snapshot as a parent. Only its attach tells the positions.
+    /// Describes a snapshot as the source of a parent backup. `positions` stays empty, because it
+    /// is known only once the snapshot is open.
     async fn source(&self, snapshot: &m::Snapshot, parent: Option<BackupId>) -> Result<Source> {
         let settings = VolumeSettings::ask(self.cluster.mds(), snapshot.volume, snapshot.id).await;
         let settings = settings.map_err(failed(format!("look up {}", snapshot.volume_path)))?;
@@ -164,7 +166,7 @@ impl Backup<'_> {
         let volume = self.open(snapshot, data_key_of(source.settings.key.as_ref())).await?;
         source.positions = volume.positions();
         source.backing = volume.backing_backup().cloned();
-        // The copy reports a volume that cannot be read.
+        // Ignore errors here. If the volume cannot be read, the copy below reports it.
         let same = Box::pin(templates::unchanged_since(&volume, snapshot, earlier)).await;
         source.settings.unchanged_since = same.ok().flatten().cloned().map(Into::into);
         self.progress.begin(snapshot, source.reason == BackupReason::Parent);
@@ -178,7 +180,8 @@ impl Backup<'_> {
 
     async fn open(&self, snapshot: &m::Snapshot, data_key: u64) -> Result<Volume> {
         let m::Snapshot { id, name, volume_path, .. } = snapshot;
-        // Only its name leads to a hidden snapshot, and that name has its id in it.
+        // A hidden snapshot can only be opened by name. That is safe, because the name contains its
+        // id.
         let is_hidden = name.starts_with('.') && !is_temporary_snapshot(name);
         let wanted = VolumeRef {
             snapshot: Some(if is_hidden { name.clone() } else { id_text(*id) }),

@@ -1,7 +1,8 @@
 //! Chooses what a restore in place builds on. The choice affects only space, never the content.
 //!
-//! On the volume's head, the restore writes least. But the pages that it replaces then stay below
-//! the volume. After ransomware those are nearly all, so it is better to leave the head out.
+//! Building on the volume's head layer needs the fewest writes, but the pages that the restore
+//! replaces then keep taking space below the volume. After a ransomware attack that is nearly all
+//! of them, so it is better to build on the parent.
 
 use super::copy::Copier;
 use crate::backup::find_snapshot;
@@ -15,7 +16,7 @@ use ogee_proto::mds::{self as m, ContentBase};
 
 /// Pages that are compared with the backup.
 const SAMPLES: usize = 32;
-/// The head is worth keeping if so many of them are intact.
+/// Build on the head if at least this many samples equal the backup.
 const INTACT_MIN: usize = 6;
 
 /// Compares random pages of a volume's own data with the backup. `device` is that volume.
@@ -42,7 +43,7 @@ pub(super) async fn choose(
     }
 }
 
-/// The snapshot that a volume was cloned from. If that is hidden, its oldest ancestor must do.
+/// The snapshot that a volume was cloned from. If it cannot be looked up, uses the oldest ancestor.
 async fn template_of(
     mds: &MdsClient,
     volume: &m::Volume,
@@ -58,7 +59,8 @@ async fn template_of(
     }
 }
 
-/// What to try after a copy on `base` has failed. Damage must not stay below the volume.
+/// The base to try next after a copy on `base` has failed on unreadable data, which must not stay
+/// below the volume. `None` if no other base would help.
 pub(super) fn after(base: ContentBase, error: &TransferError) -> Option<ContentBase> {
     match base {
         _ if !is_unreadable(error) => None,

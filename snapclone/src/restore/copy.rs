@@ -1,8 +1,10 @@
 //! Makes a device equal to a backup. It fetches only the blocks that differ, and writes only the
-//! pages that differ. So the same copy fills a new volume, a clone, and what a killed restore left.
+//! pages that differ, so the same code fills a new volume or a clone and resumes an interrupted
+//! restore.
 //!
-//! Invariants: every byte is verified before it is written. A block stays only if its content has
-//! the backup's address. Beyond the backup's end, the device reads as zeros afterwards.
+//! Invariants: every byte is verified before it is written. An existing block is kept only if its
+//! hash equals the block's address in the backup. Afterwards, the device reads as zeros beyond the
+//! end of the backup.
 
 use crate::error::{RepoError, RepoErrorKind, Result, TransferError};
 use crate::export::{contents, first_block, leaf_bytes};
@@ -61,11 +63,11 @@ pub(super) struct Copier<'a, D> {
     throttle: &'a Throttle,
     /// A backup of what the device held before the restore began. Equal blocks need no read.
     pub(super) parent: Option<&'a Index>,
-    /// The volume to be replaced. Its intact blocks need no fetch.
+    /// The volume to be replaced. Blocks that it has intact are copied from it instead of fetched.
     pub(super) former: Option<D>,
     /// The few blocks that [`Self::has_page`] has fetched.
     sampled: Mutex<HashMap<u64, Bytes>>,
-    /// The rest of the window is for blocks that wait for the device.
+    /// Limits concurrent fetches. The other blocks in flight are waiting for the device.
     fetches: Semaphore,
     read_bytes: AtomicU64,
     written_bytes: AtomicU64,
@@ -158,13 +160,13 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         Ok(present.chunks(PAGE).nth(page) == wanted.chunks(PAGE).nth(page))
     }
 
-    /// No blocks beyond the backup's end.
+    /// Reads the block references of a leaf. The result is empty beyond the end of the backup.
     async fn leaf(&self, index: &Index, leaf: usize) -> Result<Vec<BlockRef>> {
         let Some(stored) = index.leaf_refs().nth(leaf).flatten() else { return Ok(vec![]) };
         self.repo.leaf(index, leaf, stored).await
     }
 
-    /// The parent's backup only saves work, so its damage is no error.
+    /// Reads a leaf of the parent's backup. It only saves work, so a damaged leaf counts as empty.
     async fn parent_leaf(&self, leaf: usize) -> Result<Vec<BlockRef>> {
         let Some(parent) = self.parent else { return Ok(vec![]) };
         match self.leaf(parent, leaf).await {
@@ -204,7 +206,7 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         Ok(runs.try_for_each_concurrent(WRITES_PER_BLOCK, write).await?)
     }
 
-    /// A block's content, from the cluster if it is there.
+    /// A block's content, from the former volume if that has it, and otherwise from the repository.
     async fn content(&self, block: NumberedBlock) -> Result<Bytes> {
         if let Some(former) = &self.former
             && let Ok(content) = self.read(former, block).await
@@ -234,7 +236,8 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
         block.number * u64::from(self.index.block_bytes)
     }
 
-    /// What a device has in the place of a block, in whole sectors. It may end earlier.
+    /// Reads the device's data at a block's position, in whole sectors. The result is shorter if
+    /// the device ends within the block.
     async fn read(&self, device: &D, block: NumberedBlock) -> Result<Bytes, IoError> {
         let info = device.info();
         let left = info.size_bytes.saturating_sub(self.offset(block));
@@ -259,7 +262,8 @@ impl<'a, D: BlockDevice> Copier<'a, D> {
     }
 }
 
-/// Zeroes all data behind `walk`. The volume may shrink now and grow again later.
+/// Zeroes all data after the position of `walk`. Otherwise old data would reappear if the volume
+/// shrinks now and grows again later.
 async fn zero_the_rest<D: BlockDevice>(device: &D, mut walk: ExtentWalk<D>) -> Result<(), IoError> {
     let sector_bytes = u64::from(device.info().sector_bytes);
     while let Some(extent) = walk.next(u64::MAX).await? {

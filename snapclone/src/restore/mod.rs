@@ -1,12 +1,14 @@
-//! The one restore procedure, for the command, the task and a whole site.
+//! Restores a backup to a volume. The command line, service tasks and site restores share this
+//! code.
 //!
 //! ```text
 //!   check the target ──> create or resume ──┬─ eager: copy what differs ──────────┬──> commit
 //!                        a staging volume   └─ lazy: pin, queue the hydrate task ─┘
 //! ```
-//! The commit is one command of the MDS: a rename, or in place a change of the volume's head.
-//! Invariants: the target is unchanged before the commit, and nothing is left to do after it. The
-//! staging volume's content is the only record of progress. See `docs/internals/restores.md`.
+//! The commit is a single MDS command: a rename or, for a restore in place, a change of the
+//! volume's head layer. Invariants: the target is unchanged before the commit, and nothing is left
+//! to do after it. The staging volume's content is the only record of progress. See
+//! `docs/internals/restores.md`.
 
 mod base;
 mod copy;
@@ -35,7 +37,7 @@ use ogee_replication::Throttle;
 use std::fmt::Debug;
 use std::time::Duration;
 
-/// How long a copy that may have run for hours waits for the MDS.
+/// How long to retry during an MDS outage before giving up a copy that may have run for hours.
 const OUTAGE_MAX: Duration = Duration::from_secs(120);
 const OUTAGE_PAUSE: Duration = Duration::from_secs(1);
 const DEFAULT_POOL: &str = "default";
@@ -53,7 +55,7 @@ pub struct Restore<'a> {
     pub target: RestoreTarget<'a>,
     /// When the data is copied.
     pub mode: RestoreMode<'a>,
-    /// Who runs the restore.
+    /// The caller's hooks for tracking the staging volume and the progress.
     pub driver: &'a dyn RestoreDriver,
 }
 
@@ -61,9 +63,9 @@ pub struct Restore<'a> {
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a restore has one")]
 pub enum RestoreTarget<'a> {
-    /// A new one, which records the backup as its origin.
+    /// A new volume, which records the backup as its origin.
     New(NewVolume<'a>),
-    /// An existing one. As after a rollback, the trash keeps its former content.
+    /// An existing volume. As after a rollback, the trash keeps its former content.
     InPlace {
         /// Its id.
         volume: u64,
@@ -73,17 +75,18 @@ pub enum RestoreTarget<'a> {
 /// The volume that a restore creates.
 #[derive(Debug)]
 pub struct NewVolume<'a> {
-    /// Missing folders are created.
+    /// The volume's path. Missing folders are created.
     pub path: VolumePath,
-    /// If empty, the pool `default`. A clone has its parent's.
+    /// The volume's pool; if empty, the pool `default`. A clone uses its parent's pool.
     pub pool: String,
-    /// By default that of the backup.
+    /// The logical sector size in bytes; by default that of the backup.
     pub sector_bytes: Option<u32>,
     /// Its labels.
     pub labels: Labels,
     /// Its rate limits.
     pub limits: Option<m::VolumeLimits>,
-    /// Makes it a clone, unless the parent is larger or has another sector size.
+    /// Makes the volume a clone of this snapshot. Ignored if the parent is larger, or has a
+    /// different sector size or data key.
     pub parent: Option<RestoredParent<'a>>,
 }
 
@@ -101,8 +104,8 @@ pub struct RestoredParent<'a> {
     pub volume: u64,
     /// Its id.
     pub snapshot: u64,
-    /// The snapshot must have exactly this content: the restore does not read blocks that are equal
-    /// in both backups.
+    /// The backup whose content the snapshot has. It must match exactly, because the restore skips
+    /// the blocks that are equal in both backups.
     pub index: &'a Index,
 }
 
@@ -120,15 +123,16 @@ pub enum RestoreMode<'a> {
     },
 }
 
-/// What differs between the callers of a restore: how they know their staging volume. Each has a
-/// tag, or keeps a note, or both.
+/// Hooks through which the caller of a restore finds its staging volume again after a crash. A
+/// driver gives the volume's name a tag, records the volume's id in a note, or both.
 pub trait RestoreDriver: Debug + Sync {
-    /// Hexadecimal digits that end the staging volume's name. One tag stands for one backup.
+    /// Hexadecimal digits that end the staging volume's name. A tag must identify one backup.
     fn tag(&self) -> Option<String> {
         None
     }
 
-    /// Whether a volume under that name was left by an earlier attempt, although it is not noted.
+    /// Whether to reuse a volume with the staging name as that of an earlier attempt, although no
+    /// note records it.
     fn adopts(&self, volume: &m::Volume) -> bool {
         self.tag().is_some() && !(volume.attached && volume.owner.is_some())
     }
@@ -148,7 +152,7 @@ pub trait RestoreDriver: Debug + Sync {
         Box::pin(async { Ok(()) })
     }
 
-    /// So many more bytes of the backup's size are done. A lazy restore reports none.
+    /// Called when more bytes of the backup's size are done. A lazy restore reports no progress.
     fn advance(&self, _bytes: u64) {}
 }
 
@@ -165,7 +169,7 @@ pub struct Restored {
     pub written_bytes: u64,
     /// The task that fills a lazy volume.
     pub hydrate_task: Option<u64>,
-    /// What a lazy restore had to do without, for the user.
+    /// A warning for the user if a lazy restore could not pin its backup.
     pub warning: Option<String>,
 }
 
@@ -191,8 +195,8 @@ impl Restore<'_> {
         })
     }
 
-    /// Gives a staging volume the backup's content. After a failure, repeat or discard it. A backup
-    /// that turns out damaged is marked so.
+    /// Gives a staging volume the backup's content. After a failure, call this again or discard the
+    /// staging volume. If the backup turns out to be damaged, it is marked as damaged.
     pub fn stage(&self) -> BoxFuture<'_, Result<Staged>> {
         Box::pin(async {
             let staged = self.try_to_stage().await;
@@ -277,7 +281,8 @@ impl Restore<'_> {
             RestoreTarget::InPlace { volume } => {
                 let staged = Box::pin(self.stage_in_place(*volume, &mut copier)).await;
                 if let Some(former) = copier.former.take() {
-                    // A reader holds nothing in the MDS.
+                    // A failed detach is harmless, because a read-only attach leaves no state in
+                    // the MDS.
                     let _ = former.detach().await;
                 }
                 staged?
@@ -332,7 +337,8 @@ impl Restore<'_> {
         let origin = Some(self.index.origin());
         let request = m::SetOriginRequest { volume: volume.id, snapshot: 0, origin };
         match self.mds().set_origin(request).await {
-            // A tenant's operator could claim the disk id of somebody else.
+            // A tenant's operator may not set an origin, because it could claim another tenant's
+            // disk id. The restore succeeds without one.
             Err(e) if e.kind == MdsErrorKind::Denied => Ok(volume),
             set => set.context("record its origin").map(|_| volume),
         }
@@ -347,7 +353,8 @@ impl Restore<'_> {
         if old.data_key() != self.index.data_key() {
             return Err(RestoreError::OtherEncryption);
         }
-        // A volume that is still lazy would fetch what is read, and its backup may be damaged.
+        // Do not reuse blocks of a volume that is still being lazily restored: reading them would
+        // fetch them from its backup, which may be damaged.
         if old.backup.is_none() {
             copier.former = Some(self.open(&id_text(id), OpenMode::ReadOnly).await?);
         }
@@ -371,7 +378,7 @@ impl Restore<'_> {
         }
     }
 
-    /// The staging volume of an earlier attempt, if it `fits`. Otherwise its name is free again.
+    /// Returns the staging volume of an earlier attempt if it `fits`. Otherwise deletes it.
     async fn resume(&self, fits: impl Fn(&m::Volume) -> bool) -> Result<Option<m::Volume>> {
         let Some(left) = self.staging().find().await? else { return Ok(None) };
         if !fits(&left) {
@@ -473,21 +480,23 @@ impl Restore<'_> {
             let _ = volume.detach().await;
             return Err(error.into());
         }
-        // A salvage during the copy may have lost pages. It ends the attach, so this call fails.
+        // A salvage during the copy may have lost pages. A salvage also ends the attach, so this
+        // call then fails.
         let marked = across_outage(|| volume.mark_filled()).await;
         marked.context(format!("complete {}", staging.path))?;
         let detached = across_outage(|| async { volume.detach().await.map_err(|e| e.0) }).await;
         detached.context(format!("detach {}", staging.path))
     }
 
-    /// Protects the backup below a new lazy volume from removal. Returns a warning if it cannot.
+    /// Pins the backing backup of a new lazy volume, so that it is not removed. Returns a warning
+    /// if the repository does not accept the pin.
     async fn keep_backup(&self) -> Result<Option<String>> {
         use RepoErrorKind::{Denied, NoCreateIfAbsent, NoSpace};
         let id = self.index.id;
         let request = m::ListBackupParentsRequest { after: u64::MAX, limit: 1 };
         let list = self.mds().list_backup_parents(request).await.context("identify the cluster")?;
         let warning = match self.repo.pin(id, &list.cluster).await {
-            // After a disaster, a repository that can only be read must be enough.
+            // Only warn, because disaster recovery must work with a read-only repository.
             Err(e) if matches!(e.kind, Denied | NoCreateIfAbsent | NoSpace) => Some(format!(
                 "other clusters can remove backup {id} while the volume needs it: {}",
                 chain(&e)
@@ -524,7 +533,7 @@ pub async fn replaceable(mds: &MdsClient, volume: &str) -> Result<m::Volume> {
     Err(RestoreError::InUse { path: old.path, state })
 }
 
-/// Repeats an idempotent call while the MDS is away, for up to [`OUTAGE_MAX`].
+/// Retries an idempotent call while the MDS is unavailable, for up to [`OUTAGE_MAX`].
 async fn across_outage<F: Future<Output = Result<(), MdsCallError>>>(
     call: impl Fn() -> F,
 ) -> Result<(), MdsCallError> {

@@ -1,8 +1,9 @@
 //! The staging volume holds a restore's data until all of it is there.
 //!
-//! A new volume keeps the staging volume's id. So each step checks that id, but then uses the
-//! temporary name: by id, a process that wakes up late could take the finished volume from its
-//! guest. In place, the id ends with the restore, and steps use it.
+//! A new volume keeps the id of its staging volume. Each step therefore checks that id, but then
+//! addresses the volume by its temporary name: using the id, a stalled process could later take the
+//! finished volume from its guest. In a restore in place the staging id ceases to exist at the
+//! commit, so steps can use it.
 
 use super::{CallContext, RestoreDriver, RestoreError, RestoreTarget, Result};
 use ogee_client::{MdsCallError, MdsClient};
@@ -23,7 +24,7 @@ impl Staging<'_> {
         staging_path(path, self.driver.tag().as_deref())
     }
 
-    /// What calls say to mean the staging volume.
+    /// The name or id by which MDS calls address the staging volume.
     pub(super) fn selector(self, volume: &m::Volume) -> String {
         match self.target {
             RestoreTarget::New(_) => volume.path.clone(),

@@ -1,8 +1,9 @@
 //! Makes sure that exactly one of several creates of a key wins.
 //!
-//! Most servers refuse the later puts. In a versioned bucket, radosgw 16 stores each as a version.
-//! Then the first version since the last delete marker wins. Writers label such objects, so that
-//! readers know when to look for that version. A server that does neither is refused.
+//! Most servers refuse the later puts. In a versioned bucket, radosgw 16 instead stores each as a
+//! version, and we let the first version since the last delete marker win. Writers label such
+//! objects, so that readers know when to look for that version. A server that does neither is
+//! refused.
 
 use super::{Put, S3Backend, Stored, unavailable};
 use crate::error::{RepoError, RepoErrorKind, Result};
@@ -37,11 +38,12 @@ impl S3Backend {
         rule.get_or_try_init(|| Box::pin(self.probe())).await.copied()
     }
 
-    /// Creates an object that exists. It stays for the next process, so no delete is needed.
+    /// Tests how the server handles a conditional put of an existing object. The probe object stays
+    /// for the next process, so no permission to delete is needed.
     async fn probe(&self) -> Result<CreateRule> {
         let mut answer = self.put_probe(Put::IfAbsent).await;
         if matches!(answer, Ok(Some(_))) {
-            // It may have been missing.
+            // The probe object may not have existed yet, so put it again.
             answer = self.put_probe(Put::IfAbsent).await;
         }
         match answer {
@@ -61,7 +63,7 @@ impl S3Backend {
 
     async fn has_kept_both(&self) -> Result<bool> {
         match self.history(PROBE).await {
-            // Garage names versions, but keeps none.
+            // Garage returns version ids, but keeps no old versions.
             Err(e) if e.kind == RepoErrorKind::Unusable => Ok(false),
             history => Ok(history?.len() > 1),
         }

@@ -1,11 +1,13 @@
-//! Limits the blocks that a process has in flight to or from one S3 server, and orders the rest.
+//! Limits the bytes that a process has in flight to or from one S3 server, and schedules the
+//! transfers that must wait.
 //!
 //! The window is as many bytes as the path delivers within the *horizon*: twice the time that a block
 //! takes on an uncrowded path, and at least [`HORIZON_MIN`]. So it grows while more requests bring
 //! more bytes, and stops when they only slow each other down. See `docs/internals/s3.md`.
 //!
-//! Invariants: guests go first, but one background transfer may always run. Tasks take turns.
-//! Whoever waits for a [`Slot`] or holds one must be polled, or it stops the other tasks.
+//! Invariants: transfers for guests have priority, but one background transfer may always run.
+//! Tasks are served round-robin. A future that waits for a [`Slot`] or holds one must keep being
+//! polled, or it blocks the other tasks.
 
 use crate::limits::BACKUP_BLOCKS_PARALLEL;
 use ogee_client::Urgency;
@@ -17,23 +19,24 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Transfers that may always run: one uses the link while the other waits for its answer.
+/// This many transfers may always run, so that one uses the link while the other awaits its reply.
 const TRANSFERS_MIN: usize = 2;
 /// Transfers that are quicker than this never shrink the window.
 const HORIZON_MIN: Duration = Duration::from_secs(2);
 /// The time of an uncrowded transfer is measured again after this many horizons.
 const MEASURE_EVERY: u32 = 32;
-/// The window is at most this many times what was delivered. A shaper lets a first burst pass.
+/// The window is at most this many times the bytes that were recently delivered. A traffic shaper
+/// lets an initial burst pass, which would otherwise inflate the estimate.
 const GROWTH_MAX: u64 = 8;
 /// A smaller transfer counts as this many bytes, because it takes a connection too.
 const TRANSFER_BYTES_MIN: u64 = 16 << 10;
-/// Large blocks may follow a run of small ones. So beyond what one task asks for, a block of
-/// unknown size counts as at least this.
+/// Once more transfers run than one task starts, a block of unknown size counts as at least this
+/// large, because large blocks may follow a series of small ones.
 const GUESS_BYTES_MIN: u64 = 512 << 10;
-/// To background work, a guest's transfer looks this many times as large.
+/// When admitting background work, count a guest's transfer as this many times its size.
 const GUEST_WEIGHT: u64 = 4;
 
-/// For whom a transfer is made. Clones take their turns together.
+/// The task on whose behalf a transfer is made. Clones share one place in the round-robin order.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Requester {
     last_turn: Arc<AtomicU64>,
@@ -149,7 +152,7 @@ impl WindowState {
     fn deliver(&mut self, transfer: &Running) {
         let Running { bytes, began, share, was_crowded, .. } = *transfer;
         let now = clock::now();
-        // A block that compresses well says little about the others.
+        // Measure only blocks of typical size. One that compresses well would understate the time.
         if !was_crowded && bytes * 2 >= self.mean_bytes() {
             self.uncrowded = now - began;
             self.measured = Some(now);
@@ -211,7 +214,8 @@ impl TransferWindow {
     }
 }
 
-/// A transfer's place in the window. It keeps it between attempts, so a busy server gets fewer.
+/// A transfer's place in the window. It is kept between retries, so that an overloaded server gets
+/// fewer requests.
 #[derive(Debug)]
 pub(super) struct Slot<'a> {
     window: &'a TransferWindow,
@@ -240,8 +244,8 @@ impl Slot<'_> {
         }
     }
 
-    /// Fails the waiting transfers too, if nothing was delivered in the second half of the `tried`
-    /// time. Otherwise they would find out in pairs that the server is gone.
+    /// Also fails the waiting transfers, if nothing was delivered in the second half of the `tried`
+    /// time. Otherwise they would time out two at a time against a server that is gone.
     pub(super) fn give_up(&self, tried: Duration, why: &'static str) {
         let mut state = self.window.state();
         if state.delivered.back().is_none_or(|last| last.ended.elapsed() > tried / 2) {

@@ -12,8 +12,8 @@
 //!
 //! Invariant: a task that ends as done yields exactly one backup of each volume, however many
 //! owners it had (see `succession.rs`), and all are of the same instant. A volume that fails
-//! permanently fails its task, but only after the others have had their turn. Once a later volume
-//! has a noted run, no owner goes back to it.
+//! permanently fails its task, but only after the other volumes have been attempted. Once the
+//! task's note records a run of a later volume, no owner retries the failed one.
 
 use super::daemon::Job;
 use super::failure::{Result, TaskFailure, chain, tolerate};
@@ -38,10 +38,10 @@ use ogee_replication::Throttle;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-/// A task of either kind.
+/// A backup task for one volume or for a group.
 pub(super) struct BackupJob<'a> {
     job: &'a Job<'a>,
-    /// For messages. Other volumes may have these paths by now.
+    /// The volumes' paths, only for messages, because other volumes may have these paths by now.
     volumes: &'a [String],
     /// An existing snapshot of the only volume.
     named: Option<&'a str>,
@@ -49,7 +49,7 @@ pub(super) struct BackupJob<'a> {
     full: bool,
     policy: Option<&'a TaskPolicy>,
     is_group: bool,
-    /// About guests that could not be frozen.
+    /// Warnings about guests that could not be frozen.
     warnings: Mutex<Vec<String>>,
 }
 
@@ -78,7 +78,8 @@ impl<'a> BackupJob<'a> {
             return Ok(self.with_warning(json!({"snapshot": self.snapshot_name()})));
         }
         let repo = self.job.open().await?;
-        // Retention needs the whole group, or it would remove the last common point in time.
+        // Apply retention only once the whole group is published. Otherwise it could remove the
+        // last point in time at which all volumes have a backup.
         let made = self.publish_all(&repo, is_last_attempt).await?;
         if self.policy.is_some() {
             apply_retention(self.job, &repo, &made).await?;
@@ -98,7 +99,8 @@ impl<'a> BackupJob<'a> {
         result
     }
 
-    /// A policy freezes guests. Somebody who asks for one backup expects no pause.
+    /// Takes the snapshots. Only a policy freezes guests, because a user who asks for a single
+    /// backup does not expect the guest to pause.
     async fn take(
         &self,
         sources: &[String],
@@ -138,7 +140,8 @@ impl<'a> BackupJob<'a> {
         Ok(None)
     }
 
-    /// Removes a backup of a cancelled group, unless it is needed or the keys may only append.
+    /// Removes a backup of a cancelled group, unless a volume depends on it or our credentials are
+    /// append-only.
     async fn remove_part(&self, repo: &Repository, part: &Index) -> Result<()> {
         let &Job { cluster, repository, .. } = self.job;
         let Index { id, volume, snapshot, .. } = part;
@@ -186,7 +189,8 @@ impl<'a> BackupJob<'a> {
             Some(name) => name.to_owned(),
             None => self.snapshot_name(),
         };
-        // If a group has lost its snapshots, new ones would not match what it has backed up.
+        // Once a group's backup has begun, never take new snapshots, even if the old ones are lost.
+        // They would not match the volumes that are already backed up.
         if self.named.is_none() && !(self.is_group && self.has_begun()) {
             job.lease.check().await?;
             match self.take(&sources, &name).await {
@@ -219,7 +223,8 @@ impl<'a> BackupJob<'a> {
             Err(BackupError::NoSnapshot { .. }) => {
                 let name = self.named.unwrap_or(name);
                 let why = format!("there is no snapshot {name:?} of volume {path:?}");
-                // The group of an earlier owner is not listed until the MDS has confirmed it.
+                // Retry, because an earlier owner's group snapshot is not listed until the MDS has
+                // confirmed it.
                 if self.is_group && !self.has_begun() {
                     return Err(TaskFailure::Passing(why));
                 }
@@ -262,7 +267,8 @@ impl<'a> BackupJob<'a> {
             throttle: if self.policy.is_some() { lease.share() } else { &own_limit },
             progress: lease,
         };
-        // Known only once a copy needs them: an earlier owner may have finished, and deleted them.
+        // Look up the snapshots only when a copy needs them, because an earlier owner may have
+        // finished all copies and deleted them.
         let mut snapshots = vec![];
         let mut earlier = lease.noted().runs;
         let mut failure = None;
@@ -278,7 +284,7 @@ impl<'a> BackupJob<'a> {
                 index => index?,
             };
             backup.note(&index).await?;
-            // The last backup is found by its run.
+            // The last backup need not be added to the note, because its run is already recorded.
             if position + 1 == self.volumes.len() {
                 last = Some(index);
                 break;
@@ -298,7 +304,7 @@ impl<'a> BackupJob<'a> {
         self.require_all(made, failure.as_deref())
     }
 
-    /// The position of the volume at which the last attempt has stopped.
+    /// The index of the volume at which the previous attempt stopped.
     async fn resume_position(&self, repo: &Repository) -> Result<usize> {
         let note = self.job.lease.noted();
         let position = |key: &BackupKey| {
@@ -372,7 +378,7 @@ impl<'a> BackupJob<'a> {
     }
 }
 
-/// Applies lowered rules to the snapshots that a policy has taken of the volumes that it covers.
+/// Applies reduced retention rules to a policy's snapshots of all volumes that it covers.
 pub(super) async fn prune_snapshots(
     job: &Job<'_>,
     policy: u64,
@@ -422,17 +428,19 @@ async fn thin_snapshots(
     Ok(expired.len())
 }
 
-/// Whether that policy of this cluster took the snapshot. A restored one only has such a name.
+/// Whether `policy` took the snapshot in this cluster. A restored snapshot may have a matching
+/// name, but does not count.
 fn is_taken_by(snapshot: &m::Snapshot, policy: u64) -> bool {
     policy_of_snapshot(&snapshot.name) == Some(policy) && snapshot.origin.is_none()
 }
 
-/// The ids of the expired snapshots among `all`, which are oldest first. Only those count that the
-/// policy of `new` has taken before it, in this cluster. A shared one stays.
+/// The ids of the expired snapshots among `all`, which is ordered oldest first. It considers only
+/// those that the policy of `new` took in this cluster, up to `new`. Snapshots that are shared or
+/// exported over NVMe are kept.
 fn displaced(all: &[m::Snapshot], new: &m::Snapshot, retention: &Retention) -> Vec<u64> {
     let policy = policy_of_snapshot(&new.name).expect("a policy has named it");
     let is_own = |old: &&m::Snapshot| is_taken_by(old, policy) && old.id <= new.id;
-    // One that is not ready may never be readable, so it displaces nothing yet.
+    // A snapshot that is not ready may never become readable, so it must not make others expire.
     let own: Vec<_> = all.iter().rev().filter(is_own).filter(|old| old.ready).collect();
     let times: Vec<_> = own.iter().map(|old| old.created_unix_ms).collect();
     let judged = own.into_iter().zip(retention.expired(&times));
@@ -466,7 +474,8 @@ impl LeaseGuard<'_> {
         TransferError::Withdrawn
     }
 
-    /// Buries all noted runs but the last `spared`, and returns how many those are.
+    /// Stops all recorded runs except the last `spared` from publishing, and returns how many it
+    /// stopped.
     async fn bury_older(&self, spared: usize) -> Result<usize, TransferError> {
         let runs = self.lease.noted().runs;
         let older = &runs[..runs.len().saturating_sub(spared)];
@@ -482,10 +491,11 @@ impl RunGuard for LeaseGuard<'_> {
         failpoint::hit("backup-run");
         let noted = self.lease.noted().runs;
         let obsolete = if noted.iter().any(|old| old.disk.volume != run.disk.volume) {
-            // Their volume has failed. Its next backup adopts their blocks.
+            // These runs belong to a volume that failed. Its next backup will adopt their blocks.
             noted.len()
         } else {
-            // Every outage adds a run. A buried one can never publish, so it may leave the note.
+            // Every outage adds a run, so bound the note. A buried run can never publish, and need
+            // not be recorded.
             self.bury_older(NOTED_RUNS_MAX - 1).await?
         };
         let step = self.lease.write_down(|note| {

@@ -9,10 +9,10 @@
 //!                   ├─ shutdown ────────────────────────> end "released": another instance takes it at once
 //!                   └─ lost ──> nothing: it is another's now
 //! ```
-//! Invariants: all work on a task is dropped as soon as its lease is lost. A task works only in
-//! one of the [`Slots`], and gives that up while it only waits or is stuck. An
-//! instance holds no state that a successor needs. Work runs on one thread and lease renewals on
-//! others, so work never delays a renewal.
+//! Invariants: all work on a task is dropped as soon as its lease is lost. A task works only while
+//! it holds one of the [`Slots`], and releases the slot while it is waiting or stuck. An instance
+//! holds no state that the next owner needs. Tasks run on one thread and lease renewals on others,
+//! so work never delays a renewal.
 
 use super::backup::BackupJob;
 use super::config::SnapcloneConfig;
@@ -52,7 +52,7 @@ use tokio::task::{AbortHandle, JoinSet, LocalSet};
 
 /// The longest pause between two attempts to reach a repository that is down.
 const OUTAGE_PAUSE_MAX: Duration = Duration::from_secs(15);
-/// With so many tasks waiting for a repository, an instance takes no more for it.
+/// While this many tasks wait for a repository, the instance takes no more tasks for it.
 const OUTAGE_TASKS_MAX: usize = 64;
 
 /// Pause between the attempts of a task.
@@ -60,7 +60,7 @@ const SERVICE_TASK_RETRY_PAUSE: Duration = Duration::from_secs(3);
 
 /// A task that has made no progress for this long is stuck.
 const TASK_STUCK_AFTER: Duration = Duration::from_mins(15);
-/// The same for the tasks that walk a whole repository, and count no progress.
+/// The limit for tasks that scan a whole repository, and do not report progress.
 const UNCOUNTED_TASK_TIME_MAX: Duration = Duration::from_hours(12);
 
 /// An IO timeout is a transient failure, which the task retries.
@@ -165,12 +165,13 @@ impl Service {
 #[derive(Debug)]
 struct Daemon {
     cluster: Cluster,
-    /// Moves and mirrors must be faster than their guests, so a volume's limits do not bind them.
+    /// A client that ignores the IO limits of volumes, because pool moves and mirrors must copy
+    /// faster than guests write.
     unlimited: Cluster,
     peers: Peers,
     repositories: Repositories,
-    /// By repository, with the location that each was built from. Tasks share their connections and
-    /// credentials.
+    /// The backend of each repository, with the location that it was built from. Tasks share its
+    /// connections and credentials.
     backends: Mutex<HashMap<String, (RepoLocation, Backend)>>,
     /// By repository: a permit for each task that may still wait for it.
     waiting_rooms: Mutex<HashMap<String, Arc<Semaphore>>>,
@@ -253,7 +254,7 @@ impl Daemon {
                 () = &mut shutdown => break,
                 _ = self.slots.ordinary(), if is_busy => {}
                 () = tokio::time::sleep(rng::jitter(SERVICE_TASK_RENEW)) => {}
-                // A policy makes its next task when one ends.
+                // Poll again when a task ends, because its policy may then create the next one.
                 Some(_) = tasks.join_next() => {}
             }
         }
@@ -282,7 +283,8 @@ impl Daemon {
         let taken = self.cluster.mds().take_service_task(request).await;
         let step = self.metrics.jobs.begin("take-tasks");
         match &taken {
-            // An MDS that is away is a problem of its own.
+            // An unreachable MDS is reported separately, so it does not count as a failure of this
+            // job.
             Err(error) if !error.kind.passes() => step.fail(error),
             _ => step.succeed(),
         }
@@ -496,7 +498,7 @@ impl Job<'_> {
         }
     }
 
-    /// Shows the task as stuck while it makes no progress, and then lets another one run.
+    /// Reports the task as stuck if it makes no progress for too long, and then releases its slot.
     async fn watch_progress(&self) -> Infallible {
         let limit = match self.work {
             Work::Gc(_) | Work::Prune(_) | Work::Lock(_) | Work::Remove(_) => {
@@ -540,14 +542,14 @@ impl Job<'_> {
             }
             attempt += 1;
             tokio::time::sleep(rng::jitter(SERVICE_TASK_RETRY_PAUSE)).await;
-            // An MDS that is away must not use up the attempts.
+            // Wait for the MDS, so that an MDS outage does not use up the attempts.
             if self.lease.check().await.is_err() {
                 return TaskOutcome::Lost;
             }
         }
     }
 
-    /// Waits, however long, until the repository answers again. Other tasks work meanwhile.
+    /// Waits without a time limit until the repository responds again. Releases the slot meanwhile.
     async fn wait_out(&self, mut why: String, pause: &mut Duration) {
         tracing::warn!(target: "controlpath", task = self.lease.task(), why, "the task waits for its repository");
         let _place = self.daemon.waiting_room(self.repository).try_acquire_owned();

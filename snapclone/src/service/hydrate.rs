@@ -154,13 +154,14 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
         match passed {
             Ok(()) => {
                 failpoint::hit("hydrate-pass");
-                // Completion takes seconds, which is longer than the work on a small clone.
+                // Release the slot, because completion waits for seconds, which is longer than the
+                // copy of a small clone takes.
                 if is_own {
                     job.release_slot();
                 }
                 complete(job, task, &layer).await?;
             }
-            // The MDS says what is left to do.
+            // The layer is gone. Ask the MDS again which layers are left.
             Err(PassError::Gone) => tokio::time::sleep(rng::jitter(LAZY_RETRY_MAX)).await,
             Err(PassError::Failed(failure)) => return Err(failure),
         }
@@ -176,8 +177,8 @@ pub(super) async fn salvages(job: &Job<'_>) -> Result<u64> {
     Ok(list.map_err(|e| TaskFailure::call("ask for salvages", &e))?.salvages)
 }
 
-/// Marks the layer as complete once all replicas have its pages. Gives up after a new salvage,
-/// which may have taken pages away behind the pass.
+/// Marks the layer as complete once all replicas have its pages. Returns without doing so after a
+/// new salvage, which may have lost pages that the pass had already checked.
 async fn complete(job: &Job<'_>, task: &HydrateTask, layer: &BackupLayer) -> Result<()> {
     let volume = &task.volume;
     let request = m::CompleteBackupParentRequest {
@@ -232,7 +233,7 @@ async fn wait_out(job: &Job<'_>, source: &RepositoryBackup, why: String, backoff
     job.lease.wait_for(String::new());
 }
 
-/// Tells damage from an outage.
+/// Classifies a failed read as damage, which is marked and fails the task, or as an outage.
 async fn judged<T>(
     job: &Job<'_>,
     source: &RepositoryBackup,
@@ -306,7 +307,8 @@ impl<'a> Hydrator<'a> {
         let mut done_bytes = 0;
         while done_bytes < backup.size_bytes {
             let mut next = cursor.lock().await;
-            // A clone would fetch these blocks twice, because its equal pages stay missing.
+            // Skip the boot profile for a clone. Pages that equal its parent's stay missing, so the
+            // pass would fetch these blocks a second time.
             if *next == 0 && !self.layer.has_parent() {
                 self.fill_profile().await;
             }
@@ -383,7 +385,8 @@ impl<'a> Hydrator<'a> {
         Ok(Some(read.content.into()))
     }
 
-    /// The volume needs this task, so it outwaits a lack of space.
+    /// Copies up a block. Waits for free space instead of failing, because the volume depends on
+    /// this task.
     async fn copy_up(
         &self,
         block: &DifferentBlock,
@@ -396,7 +399,7 @@ impl<'a> Hydrator<'a> {
                     in_flight.end(sent_bytes).await;
                     return Ok(());
                 }
-                // The pause must not count as the time that the block took.
+                // End the measurement now, so that the pause does not count as latency.
                 Err(error) if error.kind == IoErrorKind::NoSpace => drop(in_flight),
                 Err(error) => return Err(error.into()),
             }

@@ -6,9 +6,10 @@
 //!                     v  the MDS says that another has it, or said nothing for SERVICE_TASK_GIVE_UP
 //!                    Lost
 //! ```
-//! Invariants: [`Lease::check`] asks the MDS, which answers under its leader lease, so it sees any
-//! takeover before the call. Safety rests on fences, never on time. So an owner works on while the
-//! MDS is silent, as on a full link, and waits for it only at steps that need a check.
+//! Invariants: [`Lease::check`] asks the MDS, which answers under its leader lease, so it detects
+//! any takeover that happened before the call. Safety depends on fences, never on time. An owner
+//! therefore keeps working while the MDS does not answer, for example on a saturated link, and
+//! waits for the MDS only at steps that need a check.
 
 use super::failure::{Result, TaskFailure};
 use super::task::TaskNote;
@@ -26,7 +27,7 @@ use tokio::sync::watch;
 
 /// An owner that cannot reach the MDS for this long stops, because another may do the same work.
 const SERVICE_TASK_GIVE_UP: Duration = Duration::from_secs(60);
-/// Renewals of one lease that may wait for their answers.
+/// The most renewals of one lease that may be in flight.
 const RENEWALS_MAX: usize = 8;
 
 /// The owner's view of its lease. It only moves to later variants.
@@ -101,7 +102,8 @@ impl Lease {
         &self.share
     }
 
-    /// Has the renewals say what the task waits for; empty if it works.
+    /// Sets the reason for waiting that renewals report to the MDS; empty while the task is
+    /// working.
     pub(super) fn wait_for(&self, what: String) {
         *self.waits_for.lock() = what;
     }
@@ -145,7 +147,8 @@ impl Lease {
         Ok(())
     }
 
-    /// Returns `false` without an answer. Fails if the lease has expired or was taken over.
+    /// Renews the lease once. Returns `false` if the result is inconclusive, and fails if the lease
+    /// has expired or was taken over.
     async fn renew(&self) -> Result<bool> {
         if *self.standing.borrow() == LeaseState::Lost {
             return Err(TaskFailure::Lost);
@@ -164,7 +167,8 @@ impl Lease {
                 }
                 Ok(true)
             }
-            // Our own end may have overtaken this renewal. The answer to that tells.
+            // Our own request to end the task may have overtaken this renewal. Its reply decides
+            // whether the lease was lost.
             Some(Err(_)) if self.is_ending.load(Relaxed) => Ok(false),
             // Other errors say nothing about who owns the task.
             Some(Err(e)) if !is_gone(e.kind) && clock::now() < self.term.end() => Ok(false),
@@ -229,7 +233,8 @@ impl LeaseTerm {
         *self.0.lock() + SERVICE_TASK_GIVE_UP
     }
 
-    /// Sends a renewal. Returns `None` if the term ends first; other renewals may extend it.
+    /// Sends a renewal. Returns `None` if the lease expires before the reply arrives. Concurrent
+    /// renewals may extend the lease meanwhile.
     async fn renew<T, E>(&self, call: impl Future<Output = Result<T, E>>) -> Option<Result<T, E>> {
         let asked = clock::now();
         let mut call = std::pin::pin!(call);
@@ -249,8 +254,8 @@ impl LeaseTerm {
     }
 }
 
-/// Starts a renewal every [`SERVICE_TASK_RENEW`], until one returns `true`. It does not wait for
-/// the one before, because on a full link each takes seconds.
+/// Starts a renewal every [`SERVICE_TASK_RENEW`], until one returns `true`. Renewals overlap,
+/// because on a saturated link each takes seconds.
 async fn renew_until_lost<F: Future<Output = bool>>(is_lost: impl Fn() -> F) {
     let mut renewals = FuturesUnordered::new();
     let mut due = clock::now() + SERVICE_TASK_RENEW;

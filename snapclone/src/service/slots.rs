@@ -1,13 +1,13 @@
 //! How many tasks an instance works on at once. No IO.
 //!
-//! Invariant: backups may take days, so neither a restore nor a snapshot waits for their slots.
+//! Invariant: restores and snapshots never wait for the slots of backups, which may take days.
 
 use ogee_proto::mds::TaskKind;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const SNAPSHOT_SLOTS: usize = 4;
-/// The MDS keeps so many slots from a tenant that has one already.
+/// The MDS does not give these last free slots to a tenant that already has one.
 const RESERVED_SLOTS: usize = 2;
 
 /// What a slot is for.

@@ -11,8 +11,8 @@
 //! | `restore.rs` | the order of the work; tenants, folders and policies |
 //! | `builder.rs` | one volume, with the snapshots that its clones need |
 //!
-//! Invariants: the cluster is the only record of progress. A volume gets its name last, and a
-//! restore never writes to a volume that has its name.
+//! Invariants: the target cluster is the only record of progress. A volume gets its final name
+//! last, and a restore never writes to a volume that has its final name.
 
 mod builder;
 mod choice;

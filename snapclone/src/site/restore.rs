@@ -32,17 +32,17 @@ use std::fmt::Debug;
 
 type Result<T> = std::result::Result<T, RestoreError>;
 
-/// After so many failures in one pool the cause is hardly in the volumes, and no further one is
-/// begun there.
+/// After this many failures in one pool, the pool itself is the likely cause, so no further volume
+/// is started there.
 const FAILURES_MAX: usize = 16;
 /// Well below what the MDS takes in one call.
 const HOSTS_PER_CALL: usize = 256;
 
-/// Follows the restore of a site. It counts the sizes of volumes, not their data.
+/// Receives the progress of a site restore, measured in volume sizes rather than in stored data.
 pub trait SiteProgress: Debug + Sync {
-    /// So many bytes are left. Called for each plan.
+    /// Sets the bytes that are left. Called for each plan.
     fn set_left(&self, bytes: u64);
-    /// So many more are done.
+    /// Called when `bytes` more bytes are done.
     fn advance(&self, bytes: u64);
 }
 
@@ -60,24 +60,24 @@ pub struct SiteRestore<'a> {
     /// The volumes that come back even if they were restored before and then deleted, by the paths
     /// that they get. An empty list means all.
     pub again: Option<&'a [String]>,
-    /// A lack of room is no obstacle.
+    /// Restore even if the pools seem to lack space.
     pub ignores_space: bool,
-    /// Volumes at once, at least 1.
+    /// How many volumes to restore concurrently, at least 1.
     pub parallel: usize,
-    /// Who watches.
+    /// Receives the progress.
     pub progress: &'a dyn SiteProgress,
 }
 
 /// What a run has done. Without failures and obstacles, the site is complete.
 #[derive(Debug, Default)]
 pub struct SiteReport {
-    /// Volumes that got their names.
+    /// The number of volumes that were completed and got their final names.
     pub restored: usize,
-    /// Those of the last plan, and of the run.
+    /// The notes of the last plan and of the run.
     pub notes: BTreeSet<SiteNote>,
-    /// Those of the last plan, which therefore did not run.
+    /// The obstacles that kept the last plan from running.
     pub obstacles: BTreeSet<SiteObstacle>,
-    /// Volumes that depend on these were not begun.
+    /// What failed. Volumes that depend on these were not started.
     pub failures: Vec<SiteFailure>,
 }
 
@@ -86,7 +86,7 @@ pub struct SiteReport {
 pub struct SiteFailure {
     /// The volume or folder, or the name of the tenant or policy.
     pub path: String,
-    /// Why.
+    /// The cause of the failure.
     pub error: RestoreError,
 }
 
@@ -142,7 +142,8 @@ impl SiteRestore<'_> {
         }
         if !is_refused {
             let finished = Box::pin(self.finish(&plan, &mut report.failures)).await;
-            // Otherwise the first failure says more.
+            // Report this error only if nothing failed earlier, because the first failure is more
+            // informative.
             if report.failures.is_empty() {
                 finished?;
             }
@@ -152,7 +153,8 @@ impl SiteRestore<'_> {
         Ok(report)
     }
 
-    /// A tenant may have been above its quota, so that comes last.
+    /// Creates missing tenants and host groups, and deletes leftover staging volumes. Quotas are
+    /// set only at the end, because a tenant may have been above its quota.
     async fn prepare(&self, plan: &SitePlan) -> Result<()> {
         let tenants = self.mds().list_tenants().await.context("list the tenants")?.tenants;
         for name in plan.tenants.keys().filter(|name| tenants.iter().all(|t| t.name != **name)) {
@@ -180,7 +182,8 @@ impl SiteRestore<'_> {
         Ok(())
     }
 
-    /// What the cluster has under the same name stays as it is.
+    /// Removes temporary objects, and restores folders, policies and quotas. Anything that the
+    /// cluster already has under the same name is left unchanged.
     async fn finish(&self, plan: &SitePlan, failures: &mut Vec<SiteFailure>) -> Result<()> {
         let has = self.inventory().await?;
         let is_complete = failures.is_empty();
@@ -189,7 +192,7 @@ impl SiteRestore<'_> {
         }
         let is_left =
             |id: &u64| !is_complete && plan.work.contains_key(id) && !plan.present.contains_key(id);
-        // Only an outage ends this early.
+        // Record each failure and continue. Only an MDS outage ends this early.
         let mut note = |path: &str, done: Result<()>| match &done {
             Err(RestoreError::Call { error, .. }) if error.kind.passes() => done,
             _ => {
@@ -253,7 +256,8 @@ impl SiteRestore<'_> {
         format!("{:016x}", self.survey.cluster)
     }
 
-    /// Only a volume makes a folder. One that a volume is in the way of is left out.
+    /// Creates a folder by creating and deleting a volume in it, because there is no call for that.
+    /// Skips the folder if a volume has a conflicting name.
     async fn create_folder(&self, folder: &str) -> Result<()> {
         let pools = self.mds().list_pools().await.context("list the pools")?.pools;
         let request = m::CreateVolumeRequest {
@@ -293,7 +297,7 @@ struct Pass<'a> {
     /// The old and the new ids of the finished volumes.
     named: Mutex<BTreeMap<u64, u64>>,
     failures: Mutex<Vec<SiteFailure>>,
-    /// By pool: the failures that no other backup would repair.
+    /// The number of failures in each pool, not counting damaged backups.
     failed_in: Mutex<BTreeMap<String, usize>>,
 }
 
