@@ -39,9 +39,15 @@ function drawEvents(plot, events) {
     ctx.globalAlpha = 0.35;
     ctx.fillRect(x, top, uPlot.pxRatio, height);
     ctx.globalAlpha = 1;
-    ctx.fill(new Path2D(`M${x} ${y}l${size} ${2 * size}h${-2 * size}z`));
+    ctx.fill(new Path2D(`M${x} ${y - size}l${size} ${2 * size}h${-2 * size}z`));
   }
   ctx.restore();
+}
+
+/** In the user's locale, because uPlot's own labels are American. Midnight shows the day. */
+function tickLabel(unixSeconds) {
+  const at = new Date(1000 * unixSeconds), isMidnight = at.getHours() + at.getMinutes() === 0;
+  return at.toLocaleString([], isMidnight ? { day: "numeric", month: "short" } : { timeStyle: "short" });
 }
 
 function options({ format, least, steps, lines }, hooks) {
@@ -54,7 +60,7 @@ function options({ format, least, steps, lines }, hooks) {
     cursor: { y: false, drag: { x: false }, sync: { key: "history" } },
     scales: { y: { range: (_, __, max) => [0, 1.1 * Math.max(least, max)] } },
     axes: [
-      { ...axis, size: 36, space: 70 },
+      { ...axis, size: 26, space: 70, values: (_, ticks) => ticks.map(tickLabel) },
       { ...axis, size: 72, incrs: steps, values: (_, ticks) => ticks.map(format) },
     ],
     series: [{}, ...Object.keys(lines).map((label, i) => ({

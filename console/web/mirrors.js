@@ -129,7 +129,7 @@ function Rehearsals() {
 
 export function Mirrors() {
   const mirrors = usePoll("mirrors?limit=256", 2 * OFTEN), { tenant } = useContext(Session);
-  const help = html`<${GuideLink} to="mirroring.md">How to fail over<//>`;
+  const help = html`<${GuideLink} to="failover.md">How to fail over<//>`;
   return html`
     <${Live} polls=${[mirrors]}>
       <${Card} title="Mirrored volumes" aside=${help}>

@@ -88,14 +88,17 @@ function Moves({ data }) {
 export function Overview() {
   const status = useContext(Status), moves = usePoll("cluster/moves");
   const { tenant } = useContext(Session), isAdmin = useMay("admin"), health = status.data?.health;
+  const nextStep = isAdmin && html`<${NextStep} status=${status.data} />`;
+  const isEmpty = status.data?.volumes === 0;
   return html`
     ${status.status === 503 && html`<p class="note bad">
       <b>The MDS does not answer.</b> More than half of its nodes must run and reach each other.
       ${" "}Start those that are down. <${GuideLink} to="mds-nodes.md">More on MDS nodes<//></p>`}
     <${Live} polls=${[status, moves]}>
+      ${isEmpty && nextStep}
       <${Health} status=${status} />
       ${health !== "served" && html`<${AffectedVolumes} key=${health} />`}
-      ${isAdmin && html`<${NextStep} status=${status.data} />`}
+      ${!isEmpty && nextStep}
       <div class="columns">
         <${Capacity} ...${status.data} />
         ${moves.data && html`<${Moves} data=${moves.data} />`}

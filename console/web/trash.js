@@ -52,7 +52,7 @@ const COLUMNS = [
   { name: "Tenant", by: (item) => item.tenant },
   figure("Holds", (item) => item.held_bytes, bytes),
   figure("Deleted", (item) => item.deleted_unix_ms, date),
-  figure("Goes", (item) => item.until_unix_ms, date),
+  figure("Expires", (item) => item.until_unix_ms, date),
   actions((item) => buttons([item])),
 ];
 

@@ -71,7 +71,9 @@ export function VolumeTree({ volumes, fields }) {
   }
   const found = search.trim() && `${number(rows[0]?.siblings ?? 0)} of `;
   const aside = html`
-    <span>${found}${counted(nodes.size, "volume")} · <a href="#volumes">Show as a table</a></span>`;
+    <div class="buttons">
+      ${found}${counted(nodes.size, "volume")} · <a href="#volumes">Show as a table</a>
+    </div>`;
   return html`
     <div class="columns volumes">
       <${Card} title="Volumes" aside=${aside}>

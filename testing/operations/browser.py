@@ -69,9 +69,11 @@ class User:
 
     def visit(self, name, text):
         group, = (group for group, pages in GROUPS.items() if name in pages.split())
-        for menu, link in ("Sections", group), (group, name):
-            if menu != name:
-                self.page.get_by_role("navigation", name=menu).get_by_text(link, exact=True).click()
+        section = self.page.get_by_role("navigation", name="Sections").get_by_text(group)
+        address = section.get_attribute("href")
+        section.click()
+        if address != f"#{name.lower()}":
+            self.page.get_by_role("navigation", name=group).get_by_text(name, exact=True).click()
         expect(self.main).to_have_attribute("aria-label", name)
         self.sees(text)
 

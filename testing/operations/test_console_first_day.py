@@ -3,6 +3,7 @@
 import hashlib
 import os
 import re
+import signal
 import threading
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -123,13 +124,23 @@ def the_next_steps_lead_to_a_protected_cluster(user, images, hook):
     expect(user.dialog).to_contain_text("was added")
     user.button("Close").click()
     ogee("backup create debian --repo main")
-    assert len(ogee(f"backup ls --repo-config {download.value.path()} --repo main")) == 1
+    download.value.save_as("main.toml")
+    Path("main.toml").chmod(0o600)
+    assert len(ogee("backup ls --repo-config main.toml --repo main")) == 1
 
     user.visit("Notifications", "Nobody is told")
     user.act("Add webhook", name="chat", webhook=hook.url)
     user.act("Send a test")
     wait_for("the test message", lambda: hook.messages)
     user.check_layout("notifications")
+
+
+def a_hypervisor_joins_with_the_command_that_is_shown(user):
+    user.visit("Access", "No invitation is open.")
+    user.submit("Invite a host", name="hv1")
+    ogee(user.dialog.locator("code").inner_text().removeprefix("ogee ") + " --out hv1")
+    user.button("Close").click()
+    assert Path("hv1/cert.pem").exists()
 
 
 def a_tenant_is_invited_stays_outside_the_network_and_is_revoked(user, images):
@@ -228,7 +239,7 @@ def the_history_survives_a_restart(user, console):
     expect(user.card("Snapshots and clones")).to_contain_text("shop-root")
     user.check_layout("family")
     user.page.goto("about:blank")
-    console.kill()
+    console.stop(signal.SIGKILL)
     start_console(OPTIONS)
     for route, times in zip(routes, before):
         assert times <= busy_times(route), route
@@ -282,6 +293,7 @@ def test_an_admin_runs_a_new_cluster_from_the_browser(pytestconfig):
         run(a_link_works_once_and_then_the_password_does)
         run(another_site_cannot_use_the_session)
         run(the_next_steps_lead_to_a_protected_cluster, images, hook)
+        run(a_hypervisor_joins_with_the_command_that_is_shown)
         run(a_tenant_is_invited_stays_outside_the_network_and_is_revoked, images)
         run(a_vm_is_snapshotted_rolled_back_and_restored_as_a_whole)
         guest = run(the_history_survives_a_restart, console)

@@ -9,6 +9,10 @@ use tracing_subscriber::EnvFilter;
 /// The environment variable that holds the log filter.
 pub const VARIABLE: &str = "OGEE_LOG";
 
+/// The session library would warn about every browser that was signed in before a restart.
+const DEFAULT_FILTER: &str =
+    "info,openraft=error,rustls=error,aws_config=error,tower_sessions_core=error";
+
 /// Starts logging for a command, but only if `OGEE_LOG` is set.
 pub fn start_for_command() {
     if let Ok(filter) = std::env::var(VARIABLE) {
@@ -19,9 +23,7 @@ pub fn start_for_command() {
 /// Starts logging for a daemon. `OGEE_LOG` overrides the default filter.
 pub fn start_for_daemon() {
     let filter = std::env::var(VARIABLE);
-    start(EnvFilter::new(
-        filter.as_deref().unwrap_or("info,openraft=error,rustls=error,aws_config=error"),
-    ));
+    start(EnvFilter::new(filter.as_deref().unwrap_or(DEFAULT_FILTER)));
 }
 
 fn start(filter: EnvFilter) {
