@@ -37,7 +37,7 @@ pub(crate) enum NvmeCommand {
     /// Export a volume, or a snapshot read-only, and print the connect command for the host
     #[command(after_help = "Example:\n  \
         ogee nvme create db --nqn nqn.2014-08.org.example:web1 --chap\n\n\
-        Until you unexport the volume, nobody else can write, roll back or delete it.")]
+        Until you remove the export, nobody else can write, roll back or delete the volume.")]
     Create(ExportArgs),
     /// Remove an export permanently; the volume's data is kept
     #[command(after_help = "Example:\n  ogee nvme rm db")]

@@ -23,8 +23,9 @@ class ClientCalls(BaseCalls):
         pool: str | None = None,
         sector_bytes: int | None = None,
     ) -> VolumeInfo:
-        """Creates a volume that reads as zeros, and the folders of its path. It takes space only as
-        it is written. Its size is in whole sectors, up to 64 TiB.
+        """Creates a volume that reads as zeros, and any missing folders in its path. It is thinly
+        provisioned, so it takes space only as it is written. The size must be a multiple of the
+        sector size, up to 64 TiB.
 
         Errors: `AlreadyExists`; `NeedsKey`."""
         return await self._call(
@@ -50,8 +51,8 @@ class ClientCalls(BaseCalls):
         pool: str | None = None,
         size_bytes: int | None = None,
     ) -> VolumeInfo:
-        """Creates a volume with the content of a snapshot, or with that of a volume at this moment.
-        It copies nothing, except to another pool. The source may be deleted later.
+        """Creates a volume with the content of a snapshot, or with the current content of a volume.
+        No data is copied unless the clone is in another pool. The source may be deleted later.
 
         Errors: `AlreadyExists`; `Limit` for a very long chain of clones."""
         return await self._call(
@@ -70,14 +71,15 @@ class ClientCalls(BaseCalls):
         return await self._call("volume", VolumeInfo, {"volume": volume})
 
     async def resolve_disk(self, disk_id: str) -> str | None:
-        """The volume or snapshot that a disk id means here; it may be deleted. Returns `None` for
-        an id of another cluster that nothing here has adopted."""
+        """Resolves a disk id to a volume or snapshot of this cluster, which may have been deleted.
+        Returns `None` if the id is from another cluster and no volume here has adopted it."""
         return await self._call("resolve_disk", str | None, {"disk_id": disk_id})
 
     async def resize_volume(self, volume: Selector, size_bytes: int) -> VolumeInfo:
-        """Grows a volume to whole sectors. Its present size is no error, but a smaller one is an
-        `InvalidArgument`. Its writer learns the size a moment later; `resize` waits for that.
-        Readers keep the size that they opened."""
+        """Grows a volume to `size_bytes`, a multiple of its sector size. Passing the current size
+        is allowed, but a smaller one is an `InvalidArgument`. The volume's writer learns the new
+        size a moment later; `resize` waits for that. Readers keep the size that the volume had when
+        they opened it."""
         return await self._call(
             "resize_volume",
             VolumeInfo,
@@ -101,7 +103,7 @@ class ClientCalls(BaseCalls):
         write_bytes: RateLimit | None = None,
         write_iops: RateLimit | None = None,
     ) -> VolumeInfo:
-        """Changes rate limits. The volume's writer obeys at once."""
+        """Changes a volume's IO rate limits. They apply to its current writer at once."""
         return await self._call(
             "set_limits",
             VolumeInfo,
@@ -115,19 +117,21 @@ class ClientCalls(BaseCalls):
         )
 
     async def flatten(self, volume: Selector) -> VolumeInfo:
-        """Starts to copy what a clone and its snapshots share with their source, while IO
-        continues. The work has ended when `flatten_total` is 0.
+        """Starts copying the data that a clone and its snapshots share with their source, so that
+        they no longer depend on it. IO continues meanwhile. The flatten has ended when
+        `flatten_total` is 0.
 
         Errors: `Limit` while many run; `InUse` while it reads from a backup."""
         return await self._call("flatten", VolumeInfo, {"volume": volume})
 
     async def cancel_flatten(self, volume: Selector) -> VolumeInfo:
-        """Stops a flatten, if one runs. The next one does not copy the same data again."""
+        """Stops a running flatten, if any. A later flatten does not copy the same data again."""
         return await self._call("cancel_flatten", VolumeInfo, {"volume": volume})
 
     async def detach_volume(self, volume: Selector, *, force: bool | None = None) -> str | None:
-        """Takes a volume from a writer that is gone, or with `force` from any. That writer can
-        never write again. Returns its description, or `None` if the volume had none.
+        """Detaches a volume from a writer that has stopped responding, or with `force` from any
+        writer. That writer can never write again. Returns the writer's description, or `None` if
+        the volume was not attached.
 
         Errors: `Attached` without `force`. `Unavailable` also if some replicas are down and do not
         refuse that writer yet: repeat the call."""
@@ -173,8 +177,8 @@ class ClientCalls(BaseCalls):
         after_id: int | None = None,
         limit: int | None = None,
     ) -> list[SnapshotInfo]:
-        """The first `limit` snapshots that have all these labels and an id above `after_id`. This
-        covers all volumes, also deleted ones."""
+        """Lists the first `limit` snapshots that have all these labels and an id above `after_id`.
+        This covers all volumes, including deleted ones."""
         return await self._call(
             "list_snapshots",
             list[SnapshotInfo],
@@ -204,7 +208,7 @@ class ClientCalls(BaseCalls):
         )
 
     async def trash(self) -> list[TrashItem]:
-        """What is in the trash, oldest first."""
+        """Lists the items in the trash, oldest first."""
         return await self._call("trash", list[TrashItem], {})
 
     async def rekey_volume(
@@ -214,12 +218,13 @@ class ClientCalls(BaseCalls):
         *,
         permanently: bool | None = None,
     ) -> VolumeInfo:
-        """Wraps a volume's data key with the newest version of `key`. This rewrites no data, and an
-        attached client continues. Clones and backups keep the key that they have. By its id, the
-        volume may be a deleted one.
+        """Wraps a volume's data key with the newest version of `key`. No data is rewritten, and an
+        attached client is not interrupted. Clones and backups keep their current key. A deleted
+        volume can be selected by id.
 
-        The cluster keeps the former wrapping for the volume's time in the trash. Until then, the
-        former key is enough for another rekey. `permanently` forgets it now, and needs an admin.
+        The cluster keeps the previous wrapped key for the volume's trash retention time, during
+        which the old key is enough for another rekey. `permanently` discards it at once, and
+        requires an admin.
 
         Errors: `NeedsKey`. `InvalidArgument` if the volume is not encrypted. `Limit` if it has
         eight former wrappings."""
@@ -294,7 +299,8 @@ class ClientCalls(BaseCalls):
         *,
         confirm: bool | None = None,
     ) -> PolicyInfo:
-        """Replaces what a policy does. `revision` is the one that you have read.
+        """Replaces a policy's settings. Pass the `revision` that you read, to detect concurrent
+        changes.
 
         Errors: `InUse` if somebody has changed it meanwhile. `NeedsConfirmation` if the change
         deletes copies or ends a protection, unless you `confirm` it."""
@@ -371,14 +377,14 @@ class ClientCalls(BaseCalls):
         return await self._call("remove_pool", None, {"name": name})
 
     async def plan_move(self, volume: Selector, pool: str) -> MovePlan:
-        """What moving a volume to `pool` would do. This changes nothing. A lack of room is no
-        error."""
+        """Reports what moving a volume to `pool` would do, without changing anything. It succeeds
+        even if the pool lacks space."""
         return await self._call("plan_move", MovePlan, {"volume": volume, "pool": pool})
 
     async def start_move(self, volume: Selector, pool: str, *, throttle: int | None = None) -> int:
-        """Starts to move a volume and its snapshots to `pool`, while IO continues. Their ids stay.
-        Returns the id of the task, also if that move runs already. `throttle` is the most bytes per
-        second to copy; 0 is no limit. See `task_progress` and `cancel_task`.
+        """Starts moving a volume and its snapshots to `pool` while IO continues. Their ids do not
+        change. Returns the id of the task, even if that move was already running. `throttle` limits
+        the copy in bytes per second; 0 is no limit. See `task_progress` and `cancel_task`.
 
         Errors: `AlreadyExists` if it is in that pool; `NoSpace`; `InUse` while it moves elsewhere;
         `Limit`."""
@@ -398,7 +404,7 @@ class ClientCalls(BaseCalls):
         return await self._call("wait_for_move", VolumeInfo, {"task": task})
 
     async def task_progress(self, task: int) -> TaskProgress:
-        """How far a task is."""
+        """Returns a task's progress."""
         return await self._call("task_progress", TaskProgress, {"task": task})
 
     async def cancel_task(self, task: int) -> None:

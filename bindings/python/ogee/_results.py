@@ -102,8 +102,8 @@ class MirrorChange:
     made: str | None
     """The path of a rehearsal's clone, or the name of a resync's snapshot."""
     mirror: MirrorInfo
-    """As it was just before, so its lag is what a forced promotion has lost. After a verification,
-    it has the result."""
+    """The mirror just before the action, so its lag is what a forced promotion has lost. After a
+    verification, it contains the result."""
     skipped: str | None
     """Why nothing was done to it. A demotion or promotion also lists the volumes that stay behind
     because they have no mirror. Of those, `mirror` has only the path."""
@@ -116,7 +116,7 @@ class MirrorInfo:
     as_of_unix_ms: int | None
     """The secondary has all writes from before this time, by this site's clock."""
     detail: str
-    """For people: what is wrong, and what to type. May be empty."""
+    """A human-readable description of what is wrong and which command to run. May be empty."""
     disk_id: str
     """The disk id that it has wherever it is primary."""
     done_bytes: int
@@ -133,15 +133,15 @@ class MirrorInfo:
     peer: str
     """The other site."""
     peer_role: MirrorRole
-    """What it was at the other site, when that was last heard."""
+    """The volume's role at the other site, as of the last contact."""
     policy: str
     """The name of the source's policy."""
     role: MirrorRole
-    """What it is here."""
+    """The volume's role at this site."""
     snapshot: str | None
     """At the secondary: the name of the snapshot with the last whole sync."""
     state: MirrorState
-    """How it is doing."""
+    """The state of the mirror."""
     syncs: int
     """At the secondary: the syncs so far, with those that found no change."""
     total_bytes: int
@@ -149,9 +149,9 @@ class MirrorInfo:
     verification: MirrorVerification
     """What comparing the content of the two sites has found."""
     volume: str
-    """Its path here."""
+    """The volume's path at this site."""
     volume_id: int
-    """Its id here."""
+    """The volume's id at this site."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -197,7 +197,7 @@ class MirrorSyncStats:
     data_bytes: int
     """The changed pages."""
     millis: int
-    """How long it took."""
+    """The duration of the sync in milliseconds."""
     wire_bytes: int
     """What they took on the link."""
 
@@ -420,15 +420,15 @@ class PolicyInfo:
     ended_run: PolicyRun | None
     """Of the runs that have ended, the one that began last."""
     failure: str
-    """Stays until a later run has succeeded; otherwise empty."""
+    """The last failure, until a later run has succeeded; otherwise empty."""
     id: int
-    """It is never reused."""
+    """The policy's id, which is never reused."""
     mirrored: int
     """The number of volumes that it mirrors now. Their states are those of the mirrors."""
     next_due_unix_ms: int
-    """0 while it is paused."""
+    """When the next run is due; 0 while the policy is paused."""
     open_runs: list[PolicyRun]
-    """Oldest first."""
+    """The runs in progress, oldest first."""
     revision: int
     """Raised by every change."""
     site_unix_ms: int
@@ -436,7 +436,7 @@ class PolicyInfo:
     snapshot_run: PolicyRun | None
     """If it keeps both: the oldest open run of snapshots. The others are those of backups."""
     spec: PolicySpec
-    """What it is to do."""
+    """The policy's settings."""
     state: PolicyState
     """How its snapshots and backups are doing."""
     succeeded_unix_ms: int
@@ -656,12 +656,12 @@ class SnapshotInfo:
 
 @dataclass(frozen=True, kw_only=True)
 class TaskProgress:
-    """How far a move or a restore is."""
+    """The progress of a move or a restore."""
 
     done_bytes: int
-    """What it has copied."""
+    """The bytes copied so far."""
     state: TaskState
-    """Whether it still runs."""
+    """The task's state."""
     total_bytes: int
     """An estimate, which grows while a guest writes; 0 if there is none yet."""
     waits_for: str
