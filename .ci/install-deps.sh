@@ -53,9 +53,11 @@ system=(
     nftables:nft mount:mount libfaketime:
     # The packaging tests verify the units and the udev rule.
     systemd:systemd-analyze udev:udevadm
-    # The console's browser. npm fetches axe-core for it.
-    chromium:chromium npm:npm
+    # The console's browser.
+    chromium:chromium
 )
+# npm fetches axe-core. Other builds of Node.js include it, and conflict with Debian's package.
+command -v npm >/dev/null || system+=(npm:npm)
 soak=(xfsprogs:mkfs.xfs python3-fusepy: python3-libnbd:nbdsh python3-matplotlib:)
 rig=(mmdebstrap:mmdebstrap systemd-container:systemd-nspawn iproute2:ip procps:pgrep gcc:gcc
     libc6-dev: python3:python3 python3-venv: kmod:modprobe)
