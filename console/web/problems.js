@@ -80,7 +80,8 @@ function remedyButton({ kind, subject }, disk) {
   }
 }
 
-function ProblemCard({ problem: p, disks }) {
+/** While guests suffer, no problem claims to be harmless, because it may be one of the causes. */
+function ProblemCard({ problem: p, disks, areGuestsAffected }) {
   const isAboutDisk = /^(disk|chunkserver)-/.test(p.kind) && /^\d+$/.test(p.subject);
   const disk = isAboutDisk ? disks?.find((it) => it.id === +p.subject) : undefined;
   const volume = p.unreadable[0]?.name ?? (p.volume_ids[0] && `id:${p.volume_ids[0]}`);
@@ -94,7 +95,8 @@ function ProblemCard({ problem: p, disks }) {
   return html`
     <li class="note ${SEVERITY_TONES[p.severity] ?? "busy"}">
       <div class="buttons">
-        <h3>${p.title}${where && `: ${where}`}</h3><${Tag} tone=${tone}>${effect}<//>
+        <h3>${p.title}${where && `: ${where}`}</h3>
+        ${(p.guests !== "none" || !areGuestsAffected) && html`<${Tag} tone=${tone}>${effect}<//>`}
         <div class="buttons end">${remedyButton(p, disk)}</div>
       </div>
       <p class="remedy">${remedy} <${GuideLink} to=${p.guide}>More on ${p.kind}<//></p>
@@ -107,7 +109,8 @@ export function Problems({ problems }) {
   const { tenant } = useContext(Session), shown = problems.slice(0, isAll ? undefined : 5);
   return html`
     <ul class="problems">${shown.map((p) => html`
-      <${ProblemCard} key="${p.kind} ${p.subject}" problem=${p} disks=${tenant ? [] : disks} />`)}</ul>
+      <${ProblemCard} key="${p.kind} ${p.subject}" problem=${p} disks=${tenant ? [] : disks}
+        areGuestsAffected=${problems.some((it) => it.guests !== "none")} />`)}</ul>
     ${shown.length < problems.length && html`
       <button onClick=${() => setAll(true)}>Show all ${number(problems.length)}</button>`}`;
 }

@@ -586,6 +586,7 @@ def trouble_never_looks_healthy(user, hosts, console):
         host.disk.stop(signal.SIGKILL)
     expect(headline).to_contain_text("Stalled")
     expect(user.card("Affected volumes").get_by_role("listitem")).to_contain_text(["web1"])
+    expect(user.main).not_to_contain_text("Guests are not affected")
     user.check_layout("outage")
     with user.page.expect_popup() as guide:
         user.link("More on copysets-stopped").click()

@@ -250,6 +250,7 @@ def the_history_survives_a_restart(user, console):
 
 
 def a_dead_disk_has_a_short_title_and_a_complete_command(user, host):
+    disk_id = host.listed()["id"]
     user.visit("Volumes", "db")
     begin_faults()
     host.disk_faults.write_text("sync - 0 always errno:5\nwrite - 0 always errno:5\n")
@@ -266,7 +267,7 @@ def a_dead_disk_has_a_short_title_and_a_complete_command(user, host):
     expect(user.button("Copy", replace)).to_be_disabled()
     replace.get_by_role("textbox").fill("/dev/sdq")
     expect(user.button("Copy", replace)).to_be_enabled()
-    expect(replace.locator("code")).to_have_text("ogee disk replace 3 /dev/sdq")
+    expect(replace.locator("code")).to_have_text(f"ogee disk replace {disk_id} /dev/sdq")
     problem.get_by_text("Details").click()
     expect(problem.get_by_text("Input/output error")).to_be_visible()
     # The newest events are marked at the right edge of the charts.
