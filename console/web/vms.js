@@ -2,14 +2,14 @@
 // volume that holds its definition. The console acts on those; libvirt starts and stops the guest.
 
 import { Action, Field, RepositoryChoice } from "./action.js";
-import { OFTEN, RARELY, usePoll, volumePath } from "./api.js";
+import { call, OFTEN, RARELY, request, usePoll, volumePath } from "./api.js";
 import { Repositories } from "./backups.js";
 import { History } from "./charts.js";
 import { protectionFacts, ProtectionState, protectionRank } from "./policies.js";
 import { vmLink, volumeLink } from "./route.js";
 import { actions, figure, Table } from "./table.js";
 import {
-  bytes, Card, Copyable, counted, date, Facts, GuideLink, html, Live, micros, rate, Tag,
+  bytes, Card, Copyable, counted, date, Facts, GuideLink, html, Live, micros, Problem, rate, Tag,
 } from "./ui.js";
 import { Health, health, hostOf, useOutage } from "./volume.js";
 import { readVolumes } from "./volumes.js";
@@ -91,9 +91,21 @@ function requireOff(vm) {
   if (vm.disks.some((v) => v.attached)) throw new Error(`shut ${vm.name} down first`);
 }
 
+/**
+ * The snapshots of the first volume whose group consists of exactly these volumes. A rollback takes
+ * the whole group, which may include other VMs, or a disk that belongs to another VM by now.
+ */
+async function readCommonSnapshots(paths, options) {
+  const lists = await Promise.all(paths.split(" ").map((path) => call(path, options)));
+  return lists[0].filter((s) => (s.group_size || 1) === lists.length
+    && lists.every((list) => list.some((other) => other.group === s.group)));
+}
+
 function Snapshots({ vm }) {
   const first = vm.disks[0] ?? vm.state;
-  const snapshots = usePoll(`${volumePath(first.id)}/snapshots?limit=256`, RARELY);
+  const paths = [...new Set([first, ...vm.volumes])]
+    .map((v) => `${volumePath(v.id)}/snapshots?limit=256`);
+  const snapshots = usePoll(paths.join(" "), RARELY, readCommonSnapshots);
   const columns = [
     {
       name: "Name", by: (s) => s.name, cell: (s) => html`
@@ -111,24 +123,52 @@ function Snapshots({ vm }) {
         <${HowToStart} vm=${vm} />
       <//>`),
   ];
-  // A policy may take the snapshots of many VMs together, which must not all be rolled back.
-  const whole = snapshots.data?.filter((s) => (s.group_size || 1) === vm.volumes.length);
   return html`
     <${Card} title="Snapshots" aside="of all its volumes at one instant"><${Live} polls=${[snapshots]}>
-      <${Table} items=${whole} columns=${columns} order="-Created" none="No snapshots." />
+      <${Table} items=${snapshots.data} columns=${columns} order="-Created" none="No snapshots." />
     <//><//>`;
 }
 
-/** The backups of a VM's volumes that were made together have the same snapshot name. */
+/** The snapshots of a group are taken much closer together than this. */
+const GROUP_MS = 3_600_000;
+
+/** The id of the backup of `volume` that was made together with `backup`, if there is one. */
+async function findInGroup(path, backup, volume, options) {
+  if (volume.disk_id === backup.disk) return backup.backup;
+  const query = new URLSearchParams({ volume: volume.disk_id, limit: 25 });
+  for (;;) {
+    const { items, next_cursor: next } = await request(`${path}/backups?${query}`, options);
+    const found = items.find((it) => it.consistency_point === backup.consistency_point);
+    if (found) return found.damaged ? undefined : found.backup;
+    if (!next || items.at(-1)?.snapshot_unix_ms < backup.snapshot_unix_ms - GROUP_MS) return;
+    query.set("cursor", next);
+  }
+}
+
+/** Puts the backup of each volume into the form, but only if none is missing. */
+function GroupBackups({ path, backup, volumes }) {
+  const { data: ids, error } = usePoll(path, 4 * RARELY, (_, options) =>
+    Promise.all(volumes.map((v) => findInGroup(path, backup, v, options))));
+  if (!ids) return html`<p class="quiet">Looking for the backups…</p><${Problem} text=${error} />`;
+  const missing = volumes.filter((_, i) => !ids[i]).map((v) => v.path);
+  return missing.length > 0
+    ? html`<p class="note bad">There is no usable backup of ${missing.join(", ")} from that time.
+        You can restore the other volumes one by one, on their own pages.</p>`
+    : html`<p>All of its volumes have a backup from that time.</p>
+        ${volumes.map((v, i) => html`<input type="hidden" name=${v.id} value=${ids[i]} />`)}`;
+}
+
 const restoreAction = (vm) => ({ path, backup: b }) =>
   (vm.volumes.length > 1 && !b.consistency_point ? html`<small>only one of its volumes</small>` : html`
     <${Action} label="Restore" title="Restore ${vm.name} to ${date(b.snapshot_unix_ms)}" danger goesOn
       each=${vm.volumes} name=${(v) => v.path} then=${() => location.assign("#tasks")}
-      send=${(_, v) => {
+      send=${(backups, v) => {
         requireOff(vm);
-        const backup = v.disk_id === b.disk ? b.backup : `${v.disk_id}@${b.snapshot}`;
+        const backup = backups[v.id];
+        if (!backup) throw new Error("nothing was restored, because not all backups were found");
         return ["POST", `${path}/restores`, { backup, volume: `id:${v.id}`, replace: true }];
       }}>
+      <${GroupBackups} path=${path} backup=${b} volumes=${vm.volumes} />
       <p>The present content of its volumes goes to the trash. <b>Keep the VM off until the tasks
         for all of its volumes are done.</b></p>
       <${HowToStart} vm=${vm} />
@@ -163,7 +203,7 @@ function VmPage({ vm }) {
       <${Table} items=${vm.disks} columns=${DISK_COLUMNS} order="Volume" none="It has no disks." />
     <//>
     <${History} of=${(vm.disks.length ? vm.disks : [first]).map((v) => `volume=id:${v.id}`)} />
-    <${Snapshots} vm=${vm} />
+    <${Snapshots} key=${ids.join()} vm=${vm} />
     <${Repositories} key=${vm.protection?.last_backup?.backup} volume=${first} Actions=${Actions} />`;
 }
 

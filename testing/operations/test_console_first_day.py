@@ -194,10 +194,18 @@ def a_vm_is_snapshotted_rolled_back_and_restored_as_a_whole(user):
         for disk in disks:
             ogee(f"volume resize {disk} --size 8M")
 
+    def hand_over(disk, **owners):
+        api(user, "POST", f"volumes/{disk}/hand-over", owners)
+
+    def restore():
+        user.begin("Restore")
+        expect(user.dialog).to_contain_text("from that time")
+        user.button("Restore", user.dialog).click()
+
+    shop = {"kind": "vm", "id": VM_ID, "name": "shop"}
     for disk in disks:
         ogee(f"volume clone debian {disk}")
-        api(user, "POST", f"volumes/{disk}/hand-over",
-            {"to": {"kind": "vm", "id": VM_ID, "name": "shop"}})
+        hand_over(disk, to=shop)
     user.visit("VMs", "shop")
     user.check_layout("vms")
     user.link("shop").click()
@@ -211,8 +219,24 @@ def a_vm_is_snapshotted_rolled_back_and_restored_as_a_whole(user):
     user.page.reload()
     expect(user.button("Restore")).to_be_visible()
     user.check_layout("vm")
-    user.act("Restore")
+    restore()
     wait_for("the restores", lambda: sizes() == [2, 2])
+
+    # It has as many disks as before, but the old snapshot and backup are not those of this VM.
+    wait_for("the end of the tasks",
+             lambda: all(task["ended_unix_ms"] for task in api(user, "GET", "tasks")["items"]))
+    tasks = api(user, "GET", "tasks")["items"]
+    hand_over("shop-root", **{"from": shop, "to": {"kind": "vm", "id": "2", "name": "other"}})
+    ogee("volume create shop-new --size 2M")
+    hand_over("shop-new", to=shop)
+    user.visit("VMs", "other")
+    user.link("shop").click()
+    expect(user.card("Snapshots")).to_contain_text("No snapshots.")
+    restore()
+    expect(user.dialog).to_contain_text("no usable backup of shop-new")
+    expect(user.dialog.get_by_role("alert")).to_contain_text("nothing was restored")
+    user.button("Close").click()
+    assert api(user, "GET", "tasks")["items"] == tasks
 
 
 def the_history_survives_a_restart(user, console):
