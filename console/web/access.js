@@ -23,7 +23,10 @@ function UserActions({ user: { name } }) {
     <//>
     ${!isSelf && html`
       <${Action} needs="admin" label="Revoke" title="Revoke ${name}" danger
-        send=${() => ["DELETE", `users/${name}`]}><p>${name} is signed out at once.</p><//>`}`;
+        send=${() => ["DELETE", `users/${name}`]}>
+        <p>${name} is signed out at once, and the sign-in links that ${name} has created stop
+          working. Open invitations for hosts stay valid until you cancel them.</p>
+      <//>`}`;
 }
 
 const USER_COLUMNS = [

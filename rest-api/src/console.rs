@@ -89,7 +89,8 @@ impl ConsoleState {
         let mut request = vec![];
         (&mut stream).take(CONTROL_BYTES_MAX).read_to_end(&mut request).await?;
         let new: NewLink = serde_json::from_slice(&request)?;
-        let link = self.users.issue_link(&new).map(|code| format!("{}#welcome={code}", self.url));
+        let link =
+            self.users.issue_link(&new, None).map(|code| format!("{}#welcome={code}", self.url));
         tracing::info!(target: "audit", who = "local", user = new.name, is_issued = link.is_ok(), "sign-in link");
         stream.write_all(&serde_json::to_vec(&link.map_err(|error| error.to_string()))?).await
     }

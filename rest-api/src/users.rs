@@ -57,6 +57,9 @@ struct Link {
     /// SHA-256 of the link's code.
     digest: String,
     expires_unix_ms: u64,
+    /// The admin who asked for it, unless that was root on the console's host. The link is valid
+    /// only while that user remains an admin, or it would be a way back in.
+    issuer: Option<String>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -86,7 +89,8 @@ pub struct NewLink {
     /// both role and tenant.
     #[serde(default)]
     pub role: Option<String>,
-    /// The tenant to which a viewer or an operator is limited.
+    /// The tenant to which a viewer or an operator is limited. If it is left out, an existing user
+    /// keeps the tenant; to lift that limit, remove the user first.
     #[serde(default)]
     pub tenant: Option<String>,
 }
@@ -116,11 +120,19 @@ fn hash(password: &str) -> String {
     hashed.expect("the default parameters are valid").to_string()
 }
 
-fn principal_for(new: &NewLink, role: &str) -> Result<Principal> {
+fn cancel_links_of(all: &mut BTreeMap<String, User>, issuer: &str) {
+    for user in all.values_mut() {
+        user.link.take_if(|link| link.issuer.as_deref() == Some(issuer));
+    }
+}
+
+fn principal_for(new: &NewLink, role: &str, old: Option<&User>) -> Result<Principal> {
     let is_for_people = |role: &Role| matches!(role, Role::Viewer | Role::Operator | Role::Admin);
     let unknown = || UserError::Invalid("the role must be viewer, operator or admin".into());
     let role = role.parse().ok().filter(is_for_people).ok_or_else(unknown)?;
-    let scope = new.tenant.clone().map_or(Scope::All, Scope::Tenant);
+    let kept_tenant = old.and_then(|old| old.principal.tenant()).filter(|_| role != Role::Admin);
+    let tenant = new.tenant.as_deref().or(kept_tenant);
+    let scope = tenant.map_or(Scope::All, |tenant| Scope::Tenant(tenant.to_owned()));
     Principal::new(role, &new.name, scope).map_err(|error| UserError::Invalid(error.to_string()))
 }
 
@@ -150,14 +162,17 @@ impl Users {
     }
 
     /// Returns the code of a new link, which replaces the user's earlier one.
-    pub(crate) fn issue_link(&self, new: &NewLink) -> Result<String> {
+    pub(crate) fn issue_link(&self, new: &NewLink, issuer: Option<&str>) -> Result<String> {
         let code = random_text();
-        let link =
-            Link { digest: digest_of(&code), expires_unix_ms: clock::unix_ms() + LINK_LIFE_MS };
+        let link = Link {
+            digest: digest_of(&code),
+            expires_unix_ms: clock::unix_ms() + LINK_LIFE_MS,
+            issuer: issuer.map(str::to_owned),
+        };
         self.change(|all| {
             let old = all.remove(&new.name);
             let principal = match (&new.role, &old) {
-                (Some(role), _) => principal_for(new, role)?,
+                (Some(role), _) => principal_for(new, role, old.as_ref())?,
                 (None, Some(old)) if new.tenant.is_none() => old.principal.clone(),
                 (None, _) => {
                     let why = format!("{} needs a role: viewer, operator or admin", new.name);
@@ -169,6 +184,9 @@ impl Users {
                     "there are {USERS_MAX} users; remove some"
                 )));
             }
+            if principal.role != Role::Admin {
+                cancel_links_of(all, &new.name);
+            }
             let (password, stamp) = old.map_or((None, random_text()), |it| (it.password, it.stamp));
             all.insert(new.name.clone(), User { principal, password, link: Some(link), stamp });
             Ok(code)
@@ -177,7 +195,10 @@ impl Users {
 
     /// Returns whether the user existed.
     pub(crate) fn remove(&self, name: &str) -> Result<bool> {
-        self.change(|all| Ok(all.remove(name).is_some()))
+        self.change(|all| {
+            cancel_links_of(all, name);
+            Ok(all.remove(name).is_some())
+        })
     }
 
     /// Uses up a link, and sets its user's password. This blocks for the time of a hash.
@@ -265,9 +286,10 @@ mod tests {
         let path = folder.path().join("users");
         let users = Users::open(&path).unwrap();
         assert!(
-            users.issue_link(&ann(None)).is_err() && users.issue_link(&ann(Some("host"))).is_err()
+            users.issue_link(&ann(None), None).is_err()
+                && users.issue_link(&ann(Some("host")), None).is_err()
         );
-        let code = users.issue_link(&ann(Some("operator"))).unwrap();
+        let code = users.issue_link(&ann(Some("operator")), None).unwrap();
         assert!(matches!(users.sign_in("ann", "", address(1)), Err(UserError::WrongPassword)));
         assert!(matches!(users.redeem_link(&code, "short"), Err(UserError::Invalid(_))));
         let first = users.redeem_link(&code, PASSWORD).unwrap();
@@ -276,20 +298,46 @@ mod tests {
 
         let users = Users::open(&path).unwrap();
         users.sign_in("ann", PASSWORD, address(1)).unwrap();
-        let code = users.issue_link(&ann(None)).unwrap();
+        let code = users.issue_link(&ann(None), None).unwrap();
         assert_eq!(users.principal_of(&first), Some("operator:ann".parse().unwrap()));
         let second = users.redeem_link(&code, "another long password").unwrap();
         assert!(users.principal_of(&first).is_none() && users.principal_of(&second).is_some());
         users.remove("ann").unwrap();
-        users.issue_link(&ann(Some("admin"))).unwrap();
+        users.issue_link(&ann(Some("admin")), None).unwrap();
         assert!(users.principal_of(&second).is_none(), "a new user of that name inherits nothing");
+    }
+
+    #[test]
+    fn the_links_of_an_admin_end_when_that_admin_is_removed_or_demoted() {
+        let folder = tempfile::tempdir().unwrap();
+        let users = Users::open(&folder.path().join("users")).unwrap();
+        let bob = |role: &str| NewLink { name: "bob".into(), ..ann(Some(role)) };
+        for (role_later, works) in [(Some("admin"), true), (Some("viewer"), false), (None, false)] {
+            users.issue_link(&bob("admin"), None).unwrap();
+            let code = users.issue_link(&ann(Some("admin")), Some("bob")).unwrap();
+            match role_later {
+                Some(role) => drop(users.issue_link(&bob(role), None).unwrap()),
+                None => assert!(users.remove("bob").unwrap()),
+            }
+            assert_eq!(users.redeem_link(&code, PASSWORD).is_ok(), works, "{role_later:?}");
+        }
+    }
+
+    #[test]
+    fn a_new_role_keeps_the_tenant() {
+        let folder = tempfile::tempdir().unwrap();
+        let users = Users::open(&folder.path().join("users")).unwrap();
+        let of_tenant = NewLink { tenant: Some("acme".into()), ..ann(Some("operator")) };
+        users.issue_link(&of_tenant, None).unwrap();
+        users.issue_link(&ann(Some("viewer")), None).unwrap();
+        assert_eq!(users.list()[0].0, "viewer:ann@acme".parse().unwrap());
     }
 
     #[tokio::test(start_paused = true)]
     async fn guessing_is_limited_without_locking_the_user_out_elsewhere() {
         let folder = tempfile::tempdir().unwrap();
         let users = Users::open(&folder.path().join("users")).unwrap();
-        users.redeem_link(&users.issue_link(&ann(Some("admin"))).unwrap(), PASSWORD).unwrap();
+        users.redeem_link(&users.issue_link(&ann(Some("admin")), None).unwrap(), PASSWORD).unwrap();
         for _ in 0..ATTEMPTS_PER_PAIR {
             assert!(matches!(users.sign_in("ann", "x", address(1)), Err(UserError::WrongPassword)));
         }

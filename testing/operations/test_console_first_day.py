@@ -4,6 +4,7 @@ import hashlib
 import os
 import re
 import signal
+import socket
 import threading
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -16,7 +17,7 @@ from harness.lan import Guest, LanHost
 from harness.namespaces import OWN_IP
 from harness.receivers import Webhook, certify_receivers
 from harness.waiting import say, wait_for
-from operations.browser import OK, TOKENS, URL, User, browser_user, expect, start_console
+from operations.browser import ADDRESS, OK, TOKENS, URL, User, browser_user, expect, start_console
 
 OPTIONS = "--state-dir state"
 PASSWORD = "correct horse battery"
@@ -71,6 +72,29 @@ def another_site_cannot_use_the_session(user):
     assert "access-control-allow-origin" not in preflight.headers
     assert api(user, "GET", "users")["items"][0]["name"] == "admin"
     assert status(**{"X-Ogee-Console": "1"}) == 201
+
+
+def slow_requests_from_one_address_keep_nobody_else_out(user):
+    def sign_in_from(address, body=b"{}"):
+        connection = socket.create_connection(ADDRESS, source_address=(address, 0))
+        connection.sendall(b"POST /v1/session HTTP/1.1\r\nHost: console\r\nContent-Length: 2\r\n"
+                           b"Content-Type: application/json\r\n\r\n" + body)
+        return connection
+
+    def is_limited(address):
+        with sign_in_from(address) as connection:
+            return b" 429 " in connection.recv(100)
+
+    unfinished = []
+
+    def add_unfinished():
+        unfinished.append(sign_in_from("127.0.0.2", b""))
+        return is_limited("127.0.0.2")
+
+    wait_for("the limit", add_unfinished, pause=0)
+    assert not is_limited("127.0.0.3")
+    for connection in unfinished:
+        connection.close()
 
 
 class ImageServer(ThreadingHTTPServer):
@@ -317,6 +341,7 @@ def test_an_admin_runs_a_new_cluster_from_the_browser(pytestconfig):
 
         run(a_link_works_once_and_then_the_password_does)
         run(another_site_cannot_use_the_session)
+        run(slow_requests_from_one_address_keep_nobody_else_out)
         run(the_next_steps_lead_to_a_protected_cluster, images, hook)
         run(a_hypervisor_joins_with_the_command_that_is_shown)
         run(a_tenant_is_invited_stays_outside_the_network_and_is_revoked, images)

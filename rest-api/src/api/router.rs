@@ -149,7 +149,12 @@ async fn attend(State(api): State<Arc<Api>>, request: Request, next: Next) -> Re
             result = %if is_denied { "denied" } else { "passed-on" }
         );
     }
-    let permit = who.as_ref().and_then(|who| api.requests.hold_within(&who.party(), REQUESTS_MAX));
+    // Otherwise one address could take all anonymous requests, and keep everybody from signing in.
+    let party = match &who {
+        Some(who) if !is_public => who.party().to_string(),
+        _ => users::origin_of(request.extensions()).to_string(),
+    };
+    let permit = who.as_ref().and_then(|_| api.requests.hold_within(&party, REQUESTS_MAX));
     let answer = match who {
         None => {
             let wanted = "send the header Authorization: Bearer TOKEN, with a known token";
@@ -158,9 +163,8 @@ async fn attend(State(api): State<Arc<Api>>, request: Request, next: Next) -> Re
         Some(who) if who.role == Role::Viewer && !reads && !is_public => {
             Err(Problem::new(ProblemKind::Forbidden, "a viewer changes nothing"))
         }
-        Some(who) if permit.is_none() => {
-            let why =
-                format!("{} has {REQUESTS_MAX} requests in progress; wait for them", who.party());
+        Some(_) if permit.is_none() => {
+            let why = format!("{party} has {REQUESTS_MAX} requests in progress; wait for them");
             Err(Problem::new(ProblemKind::Limit, why))
         }
         Some(who) => {

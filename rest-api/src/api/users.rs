@@ -70,7 +70,7 @@ fn session_failed(error: tower_sessions::session::Error) -> Problem {
 }
 
 /// The address by which attempts are counted. One IPv6 client usually has a whole /64.
-fn origin_of(extensions: &Extensions) -> IpAddr {
+pub(super) fn origin_of(extensions: &Extensions) -> IpAddr {
     match extensions.get::<SocketAddr>().map(|from| from.ip().to_canonical()) {
         Some(IpAddr::V6(ip)) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
         other => other.unwrap_or(Ipv6Addr::UNSPECIFIED.into()),
@@ -181,7 +181,7 @@ pub(super) async fn invite_user(
     Body(new): Body<NewLink>,
 ) -> Answer<LinkView> {
     require_admin(&api, &who).await?;
-    Ok(Json::created(LinkView { code: api.console()?.users.issue_link(&new)? }))
+    Ok(Json::created(LinkView { code: api.console()?.users.issue_link(&new, Some(&who.name))? }))
 }
 
 /// Removes a user, whose sessions end at once. For admins.
