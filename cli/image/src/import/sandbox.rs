@@ -270,6 +270,10 @@ fn drop_capabilities() -> io::Result<()> {
     let mut sets = [0u32; 6];
     // SAFETY: both arrays have the layout of version 3.
     check(unsafe { libc::syscall(libc::SYS_capget, header.as_mut_ptr(), sets.as_mut_ptr()) })?;
+    if sets == [0; 6] {
+        // The console's unit has no capabilities, and forbids capset.
+        return Ok(());
+    }
     let kept = sets[0] & DAC_READ_SEARCH;
     sets = [kept, kept, 0, 0, 0, 0];
     // SAFETY: both arrays have the layout of version 3.
