@@ -257,12 +257,9 @@ pub(crate) async fn clone_volume(context: &Context, args: CloneArgs) -> Result<(
             let advice =
                 format!("the clone exists; to continue: ogee volume move {target} --pool {to}");
             let moved = crate::pool_move::wait(context, task, target.as_str(), &result.pool).await;
-            let copied = moved.map_err(|error| error.followed_by(&advice))?;
+            let read = moved.map_err(|error| error.followed_by(&advice))?;
             result = client.volume(&result).await?;
-            text = format!(
-                "cloned {source} to {target} in pool {}; {copied} were copied",
-                result.pool
-            );
+            text = format!("cloned {source} to {target} in pool {}; {read} were read", result.pool);
         }
         None => {}
     }

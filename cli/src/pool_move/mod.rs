@@ -162,8 +162,8 @@ pub(crate) async fn run(context: &Context, args: MoveArgs) -> Result<()> {
         let text = format!("task {id} moves {path} to pool {pool}; see: ogee task watch {id}");
         return report(id, task.state(), text);
     }
-    let copied = wait(context, id, path.as_str(), &plan.from_pool).await?;
-    report(id, TaskState::Done, format!("moved {path} to pool {pool}; {copied} were copied"))
+    let read = wait(context, id, path.as_str(), &plan.from_pool).await?;
+    report(id, TaskState::Done, format!("moved {path} to pool {pool}; {read} were read"))
 }
 
 fn request_for(volume: &m::Volume, pool: &str, throttle: u64) -> m::PoolMoveRequest {
