@@ -1,9 +1,9 @@
-//! Tells the MDS every second what this client experiences: IO that waits, failed reads, refused
-//! guests and broken links.
+//! Reports this client's problems to the MDS every second: waiting IO, failed reads, broken network
+//! links, and volumes that the host daemon refuses to serve to their VM.
 //!
-//! Invariants: a client reports for as long as it has an open volume, so that the MDS can
-//! distinguish a healthy client from a silent one. Every retry of a report carries the current
-//! state. No IO waits for a report, except briefly for the first failed read of a volume.
+//! Invariants: a client reports for as long as it has an open volume or such a refusal, so that the
+//! MDS can distinguish a healthy client from a silent one. Every retry of a report carries the
+//! current state. No IO waits for a report, except briefly for the first failed read of a volume.
 
 use crate::cluster::reported::ReportedVolume;
 use crate::cluster::state::ClusterState;

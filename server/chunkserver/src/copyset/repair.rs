@@ -102,7 +102,8 @@ impl OwnRow {
         let is_level = peer.applied >= self.row.last_index && self.applied >= peer.last_index();
         self.bad.iter().all(|page| match (self.row.write_index(page), peer.row.write_index(page)) {
             _ if self.row.unsettled().contains(page) => peer.row.unsettled().contains(page),
-            // The peer has the right block but has not settled it yet. It will do so from our row.
+            // The peer has the right block, but cannot serve it until it has confirmed the block
+            // against our index (see "unsettled" in `store::row`). So ask it again.
             (Some(ours), Some(theirs)) if theirs == ours | UNSETTLED => false,
             (ours, theirs) => ours == theirs || is_level,
         })
