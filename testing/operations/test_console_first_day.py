@@ -91,7 +91,7 @@ def slow_requests_from_one_address_keep_nobody_else_out(user):
         unfinished.append(sign_in_from("127.0.0.2", b""))
         return is_limited("127.0.0.2")
 
-    wait_for("the limit", add_unfinished, pause=0)
+    wait_for("the limit", add_unfinished, pause=0.01)
     assert not is_limited("127.0.0.3")
     for connection in unfinished:
         connection.close()

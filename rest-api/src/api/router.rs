@@ -151,7 +151,7 @@ async fn attend(State(api): State<Arc<Api>>, request: Request, next: Next) -> Re
     }
     // Otherwise one address could take all anonymous requests, and keep everybody from signing in.
     let party = match &who {
-        Some(who) if !is_public => who.party().to_string(),
+        Some(who) if !is_public => who.party(),
         _ => users::origin_of(request.extensions()).to_string(),
     };
     let permit = who.as_ref().and_then(|_| api.requests.hold_within(&party, REQUESTS_MAX));
