@@ -218,8 +218,8 @@ def a_vm_is_snapshotted_rolled_back_and_restored_as_a_whole(user):
         for disk in disks:
             ogee(f"volume resize {disk} --size 8M")
 
-    def hand_over(disk, **owners):
-        api(user, "POST", f"volumes/{disk}/hand-over", owners)
+    def hand_over(disk, to):
+        api(user, "POST", f"volumes/{disk}/hand-over", {"to": to})
 
     def restore():
         user.begin("Restore")
@@ -250,7 +250,7 @@ def a_vm_is_snapshotted_rolled_back_and_restored_as_a_whole(user):
     wait_for("the end of the tasks",
              lambda: all(task["ended_unix_ms"] for task in api(user, "GET", "tasks")["items"]))
     tasks = api(user, "GET", "tasks")["items"]
-    hand_over("shop-root", **{"from": shop, "to": {"kind": "vm", "id": "2", "name": "other"}})
+    hand_over("shop-root", to={"kind": "vm", "id": "2", "name": "other"})
     ogee("volume create shop-new --size 2M")
     hand_over("shop-new", to=shop)
     user.visit("VMs", "other")
