@@ -290,14 +290,14 @@ fn every_documented_route(api: Api) {
         serde_json::from_str::<Value>(&ogee_rest_api::openapi_json()).expect("JSON")
     );
     let paths = document["paths"].as_object().expect("paths");
-    assert_eq!(paths.len(), 73);
+    assert_eq!(paths.len(), 85);
     for (path, methods) in paths {
         let target = path
             .replace("{task}", "999")
             .replace("{repository}", "nowhere")
             .replace("{volume}", "nobody");
         let target = target.replace("{snapshot}", "none").replace("{backup}", "none");
-        for method in methods.as_object().expect("methods").keys() {
+        for (method, operation) in methods.as_object().expect("methods") {
             let answer = api.send(
                 &method.to_ascii_uppercase(),
                 &target,
@@ -305,8 +305,11 @@ fn every_documented_route(api: Api) {
                 b"{}",
             );
             let kind = answer.json()["type"].as_str().unwrap_or_default().to_owned();
+            // This is snapclone, which has no history, users or imports.
+            let is_of_console = operation["tags"][0] == "console";
             assert!(
-                !kind.ends_with("no-such-route") && !kind.ends_with("method-not-allowed"),
+                (is_of_console || !kind.ends_with("no-such-route"))
+                    && !kind.ends_with("method-not-allowed"),
                 "{method} {path}: {answer:?}"
             );
             assert!(answer.status < 500, "{method} {path}: {answer:?}");

@@ -167,7 +167,8 @@ fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
         let headers = [("Authorization", bearer.as_str()), ("Content-Type", "application/json")];
         http(port.addr, method, target, &headers, body.as_bytes())
     };
-    let of_the_cluster = ["/v1/cluster/hosts", "/v1/invitations", "/v1/peers", "/v1/secondary"];
+    let of_the_cluster =
+        ["/v1/cluster/hosts", "/v1/invitations", "/v1/notifications", "/v1/peers", "/v1/secondary"];
     let document = rest("GET", "/openapi.json").json();
     for (path, methods) in document["paths"].as_object().expect("paths") {
         let path = path.replace("{export}", "{volume}");
@@ -176,8 +177,11 @@ fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
             .replace("{snapshot}", "v1")
             .replace("{repository}", "main")
             .replace("/move-plan", "/move-plan?pool=default");
-        for method in methods.as_object().expect("methods").keys().filter(|_| !target.contains('{'))
-        {
+        for (method, operation) in methods.as_object().expect("methods") {
+            // The browser tests try a tenant on the routes that only the console has.
+            if target.contains('{') || operation["tags"][0] == "console" {
+                continue;
+            }
             let answer = rest(&method.to_ascii_uppercase(), &target);
             let is_foreign = path.contains("{volume}") || of_the_cluster.contains(&path.as_str());
             let expected: &[u16] = if is_foreign || method != "get" { &[400, 403] } else { &[200] };
