@@ -501,7 +501,10 @@ impl Script {
         self.until_following().await?;
         self.sync().await?;
         let ids = self.secondary().ids().await?;
-        let names = [0, 1].map(|disk| format!("{}@{}", ids[disk], changes[disk].made));
+        let names = [
+            self.secondary().kept_by(&changes[0], &ids[0]).await?,
+            self.secondary().kept_by(&changes[1], &ids[1]).await?,
+        ];
         let kept = self.secondary().open(&names, OpenMode::ReadOnly).await?;
         self.timeline.read(losing_layer, &kept).await.map(drop)
     }

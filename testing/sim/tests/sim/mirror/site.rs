@@ -88,6 +88,18 @@ impl Site {
         Ok(at_last(|| self.mds().stat_volume(m::StatVolumeRequest { path: path.into() })).await?)
     }
 
+    /// The snapshot, as `VOLUME@NAME`, in which a resync has kept the content of a volume.
+    pub(super) async fn kept_by(&self, resync: &m::MirrorChange, path: &str) -> Result<String> {
+        if resync.skipped.is_empty() {
+            return Ok(format!("{path}@{}", resync.made));
+        }
+        // The MDS has restarted before its reply, so the retry has found the work done.
+        let request = m::ListSnapshotsRequest { path: path.into() };
+        let all = at_last(|| self.mds().list_snapshots(request.clone())).await?.snapshots;
+        let kept = all.iter().filter(|it| it.name.starts_with("diverged-")).max_by_key(|it| it.id);
+        Ok(format!("{path}@{}", kept.context("the resync has kept no snapshot")?.name))
+    }
+
     pub(super) async fn until(&self, what: &str, is_so: fn(&[m::Mirror]) -> bool) -> Result<()> {
         let began = clock::now();
         loop {
