@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import tomllib
 import uuid
 from contextlib import contextmanager
 from pathlib import Path
@@ -36,7 +37,7 @@ ORDERS = 500_000
 # Large enough that few reads of a round find their page in the cache.
 READ_MIB = 2048
 # Large enough that its pass outlasts a measurement.
-PASS_MIB = 512
+PASS_MIB = 768
 
 
 def debian_root():
@@ -106,37 +107,56 @@ def pool():
     return ogee("pool show default")
 
 
+def compressed_pages():
+    """The chunkservers' own counters. The pool's figures are too old to show a short pass."""
+    total = 0
+    for config in Path(os.environ["OGEE_DIR"]).glob("cs-*/chunkserver.toml"):
+        address = tomllib.loads(config.read_text())["metrics"]
+        page = run(f"curl -sS --noproxy '*' http://{address}/metrics")
+        total += int(re.search(r"(?m)^ogee_cleaner_compressed_pages\S* (\d+)", page)[1])
+    return total
+
+
+def is_compressing(seconds):
+    before = compressed_pages()
+    time.sleep(seconds)
+    return compressed_pages() > before
+
+
 def start_pass():
+    before = compressed_pages()
     ogee("pool set default --compression zstd --compress-now")
-    wait_for("the pass to begin", lambda: pool()["compressing"] > 0, pause=0.1)
+    wait_for("the pass to begin", lambda: compressed_pages() > before, pause=0.1)
 
 
 def finish_pass():
-    wait_for("the pass to end", lambda: pool()["compressing"] == 0, pause=1)
+    wait_for("the pass to end", lambda: not is_compressing(3) and pool()["compressing"] == 0)
 
 
 def index_bytes(folder):
-    """RocksDB's tables and its log. The log is not yet compacted, so this is an upper bound."""
-    files = [path for suffix in ("sst", "log") for path in folder.glob(f"chunkserver*/meta/*.{suffix}")]
-    assert files, "no index was found"
-    return sum(path.stat().st_size for path in files)
+    """RocksDB's tables and its log."""
+    paths = [path for suffix in ("sst", "log") for path in folder.glob(f"cs-*/data/meta/*.{suffix}")]
+    assert paths, "no index was found"
+    return sum(path.stat().st_size for path in paths)
 
 
 def stored_share(name, image):
     """Returns the bytes of pages and index after a pass, as a share of those before it."""
     with cluster(1) as folder:
-        def stored():
-            # The disks report their counts every few seconds.
-            time.sleep(12)
-            return pool()["stored_bytes"] + index_bytes(folder)
+        def stored(state):
+            # A restart turns RocksDB's log, whose size does not depend on the data, into tables.
+            ogee("dev down")
+            dev_up(folder)
+            pages = wait_for("a report", lambda: pool()["stored_bytes"])
+            index = index_bytes(folder)
+            say(f"{name}, {state}: {pages / MIB:.1f} MiB of pages, {index / MIB:.1f} MiB of index")
+            return pages + index
 
         ogee(f"image import {image} data --format raw")
-        plain = stored()
+        plain = stored("plain")
         start_pass()
         finish_pass()
-        compressed = stored()
-    say(f"{name}: {plain / MIB:.0f} MiB plain, {compressed / MIB:.0f} MiB compressed")
-    return compressed / plain
+        return stored("compressed") / plain
 
 
 def dense_image(source, image, mib):
@@ -220,7 +240,7 @@ def measure_writes(image):
             figures[codec] = write()
         start_pass()
         during = write()
-        assert pool()["compressing"] > 0, "the pass has ended before the measurement"
+        assert is_compressing(0.5), "the pass has ended during the measurement"
         finish_pass()
         iops.append((figures["off"]["iops"], figures["zstd"]["iops"]))
         p99.append((figures["off"]["p99_us"], during["p99_us"]))
