@@ -1,7 +1,7 @@
 //! Makes an existing volume equal to an image, and writes only the pages that differ.
 //!
 //! The importers expect a target that reads as zeros, and skip the image's holes. [`UpdatedDevice`]
-//! lets them believe that. It remembers where they have written, and [`UpdatedDevice::finish`]
+//! lets them assume that. It remembers where they have written, and [`UpdatedDevice::finish`]
 //! zeroes the rest. So a clone keeps sharing every page that it has in common with the image.
 
 use crate::Result;

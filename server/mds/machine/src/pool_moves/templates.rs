@@ -11,7 +11,6 @@ use crate::layers::rows::{ChildRow, CounterpartRow, LayerRow, ParentRef};
 use crate::layers::{filled, filling, gc};
 use crate::limits::FLATTEN_DEPTH;
 use crate::pool_moves::layers_of;
-use crate::pool_moves::rows::PoolMoveRow;
 use crate::row::Counter;
 use crate::snapshots::rows::{LayerSnapshotRow, SnapshotNameRow, SnapshotRow};
 use crate::tx::Tx;
@@ -174,12 +173,6 @@ pub(super) fn publish(
 
 fn last_path(tx: &Tx<'_>, volume: &VolumeRow) -> Step<String> {
     if volume.is_deleted() { Ok(volume.name.clone()) } else { namespace::path_of(tx, volume) }
-}
-
-/// Whether a move is copying this snapshot as the template of its volume.
-pub(crate) fn is_being_copied(tx: &Tx<'_>, snapshot: &SnapshotRow) -> Step<bool> {
-    let at = Some(snapshot.as_parent());
-    Ok(tx.all::<PoolMoveRow>()?.iter().any(|(_, row)| row.template == at))
 }
 
 /// The volumes that descend from `volume` through any number of clonings, oldest first.

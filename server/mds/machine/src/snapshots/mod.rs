@@ -23,8 +23,7 @@ pub mod groups;
 pub mod rows;
 
 use crate::layers::rows::LayerRow;
-use crate::pool_moves::rows::MovePinRow;
-use crate::pool_moves::templates;
+use crate::pool_moves::rows::{MovePinRow, PoolMoveRow};
 use crate::refusal::CommandRefusal;
 use crate::snapshots::rows::{
     GroupedRow, LayerSnapshotRow, SnapshotGroupRow, SnapshotNameRow, SnapshotRow, SnapshotState,
@@ -96,7 +95,7 @@ pub fn readable(
         && row.hidden
         && (tx.has::<MovePinRow>(&id)?
             || mirrors::is_pinned(tx, volume, id)?
-            || templates::is_being_copied(tx, &row)?)
+            || is_being_copied(tx, &row)?)
     {
         return Ok((id, row));
     }
@@ -147,4 +146,10 @@ pub fn group_in_progress(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<Option
 
 pub fn is_in_trash(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<bool> {
     Ok(tx.has::<DeletedSnapshotRow>(&snapshot)?)
+}
+
+/// Whether a pool move is copying this snapshot as the template of its volume.
+fn is_being_copied(tx: &Tx<'_>, snapshot: &SnapshotRow) -> Step<bool> {
+    let at = Some(snapshot.as_parent());
+    Ok(tx.all::<PoolMoveRow>()?.iter().any(|(_, row)| row.template == at))
 }
