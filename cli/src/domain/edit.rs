@@ -36,14 +36,16 @@ impl<'a, 'x> XmlEdit<'a, 'x> {
         nodes.into_iter().for_each(|node| self.replace(node, ""));
     }
 
-    /// Changes the value of an attribute, if the element has it.
+    /// Changes the value of an attribute, if the element has it. An equal value keeps its spelling,
+    /// because any change of the text counts as an edit of the definition.
     pub(super) fn set_attribute(
         &mut self,
         node: Node<'_, '_>,
         name: &str,
         value: impl std::fmt::Display,
     ) {
-        if let Some(attribute) = node.attribute_node(name) {
+        let value = value.to_string();
+        if let Some(attribute) = node.attribute_node(name).filter(|it| it.value() != value) {
             self.changes.push((attribute.range(), format!("{name}='{}'", escaped(value))));
         }
     }
@@ -149,6 +151,14 @@ mod tests {
             "<domain><name>a&lt;b</name><uuid>2</uuid><devices>\
              <interface><model/></interface></devices></domain>"
         );
+    }
+
+    /// libvirt 11.3 writes double quotes within `<metadata>`, and single ones everywhere else.
+    #[test]
+    fn setting_the_same_value_changes_no_text() {
+        let xml = r#"<state disk="a"/>"#;
+        let set = |value| edited(xml, |edit| edit.set_attribute(edit.root, "disk", value));
+        assert_eq!([set("a"), set("b")], [xml, "<state disk='b'/>"]);
     }
 
     #[test]
