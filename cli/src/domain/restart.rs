@@ -12,10 +12,16 @@ use crate::{Context, Result};
 use clap::{Args, ValueEnum};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_client::MdsClient;
+use ogee_common::clock;
 use ogee_os::files::replace_file;
 use ogee_proto::mds as m;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// A host needs two reports, a few seconds apart: one to learn of the setting, and one to answer.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(super) const SET_EXAMPLES: &str = "\
 Examples:
@@ -64,7 +70,7 @@ pub(crate) fn drained_marker() -> PathBuf {
 
 pub(super) async fn set(context: &Context, args: &SetArgs) -> Result<()> {
     let host = VmHost::new(context, &args.vm.control)?;
-    let (volume, _) = state::find(host.cluster.mds(), &args.vm.name).await?;
+    let (volume, own) = state::find(host.cluster.mds(), &args.vm.name).await?;
     let is_on = args.restart == Switch::On;
     if is_on {
         // Every host applies its own rules too, but these are most likely the same.
@@ -75,10 +81,31 @@ pub(super) async fn set(context: &Context, args: &SetArgs) -> Result<()> {
     let request = m::SetVmRestartRequest { volume: volume.id, is_on };
     host.cluster.mds().set_vm_restart(request).await.context("change the setting")?;
     let name = &args.vm.name;
+    let is_running = own.iter().any(|disk| disk.attached && disk.id != volume.id);
+    if is_on && is_running && !wait_for_its_host(host.cluster.mds(), volume.id).await? {
+        return Err(fail::unavailable(format!(
+            "the restart of VM {name} is switched on, but does not work yet, because its host has \
+             not reported that the VM runs; check there: systemctl status ogee-vm"
+        )));
+    }
     context.out.result(&serde_json::json!({"name": name, "restart": is_on}), |_| match is_on {
         true => format!("VM {name} is restarted if its host fails; to see where: ogee vm ls"),
         false => format!("VM {name} is not restarted if its host fails"),
     })
+}
+
+/// Returns whether the MDS has learned where the VM with this state volume runs. Until then, it
+/// would not restart the VM.
+async fn wait_for_its_host(mds: &MdsClient, state: u64) -> Result<bool> {
+    let began = clock::now();
+    while began.elapsed() < REPORT_TIMEOUT {
+        let restarts = mds.list_vm_restarts().await.context("list the VMs")?.vms;
+        if restarts.iter().any(|it| it.volume == state && !it.host.is_empty()) {
+            return Ok(true);
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(false)
 }
 
 /// The hosts that could restart a domain's VM, in turn, so that several VMs are spread out.
