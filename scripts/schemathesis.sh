@@ -14,8 +14,8 @@ unset OGEE_MDS OGEE_DIR
 trap 'kill $(jobs -p) || true; "$ogee" dev down; rm -rf "$work"' EXIT
 "$ogee" dev up
 for line in "volume create v --size 1M" "snapshot create v@s" "volume clone v@s k" "snapshot rollback v@s" \
-	"backup create v --repo none --background" \
-	"policy create p --volume v --at 02:00 --repo none --keep last=1"; do
+	"repo add main file://$work/backups --no-encryption" "backup create v --repo main --background" \
+	"policy create p --volume v --at 02:00 --repo main --keep last=1"; do
 	"$ogee" $line
 done
 port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')
@@ -25,6 +25,7 @@ read -r line <said
 # The schema gives types, and the MDS has further rules for names and sizes. So it may refuse what
 # the schema allows. A deleted volume's snapshots stay, which looks like a use after free.
 # A pool with too few disks is refused with 507, which is no fault of the server.
+# Three routes are left out, because they would connect to whatever address is generated.
 check() {
 	cat >>schemathesis.toml <<-END
 		[[operations]]
@@ -33,6 +34,7 @@ check() {
 	END
 	"$venv/bin/schemathesis" run "http://127.0.0.1:$port/openapi.json" --checks all \
 		--exclude-checks positive_data_acceptance,use_after_free --max-examples 25 \
+		--exclude-name-regex '^POST /v1/(imports|notifications|repositories)$' \
 		--header "Authorization: Bearer ${line##*=}" "$@"
 }
 # First on a volume that exists, so that it sees the answers of successes too.
