@@ -407,6 +407,8 @@ def a_tenant_sees_only_its_own_and_no_page_fails(user):
         ("GET", "cluster/hosts", None), ("GET", "invitations", None), ("GET", "users", None),
         ("GET", "history?range=hour", None), ("GET", "history?range=hour&pool=default", None),
         ("GET", "history?range=hour&volume=web1", None), ("GET", "notifications", None),
+        ("POST", "users", {"name": "x", "role": "admin"}), ("DELETE", "users/x", None),
+        ("POST", "imports", {"volume": "foreign", "url": "http://127.0.0.1/"}),
         ("POST", "pools", {"name": "x"}), ("PATCH", "pools/default", {"replicas": 1}),
         ("PUT", "tenants/db", {}), ("PUT", "cluster/hosts/node2/maintenance", {"seconds": 60}),
     ]:
