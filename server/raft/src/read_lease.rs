@@ -1,7 +1,8 @@
 //! The read leases that a replica has granted as leader, and the one that it holds as follower.
 //!
-//! [`crate::follower_reads`] grants and uses them, and ADR 0034 has the proof. Invariants: a floor
-//! never falls. A leader tracks each holder for at least as long as the holder may use its lease.
+//! [`crate::follower_reads`] grants and uses them, and `docs/internals/follower-reads.md` has the
+//! proof. Invariants: a floor never falls. A leader tracks each holder for at least as long as the
+//! holder may use its lease.
 
 use crate::codec::{ReadFloor, ReadLease};
 use crate::transport::links::{Lane, Links};

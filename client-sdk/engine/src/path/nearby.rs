@@ -1,4 +1,5 @@
-//! Reads from a follower instead of the leader. ADR 0034 proves that this is linearizable.
+//! Reads from a follower instead of the leader. `docs/internals/follower-reads.md` proves that this
+//! is linearizable.
 //!
 //! Invariants:
 //! - The data is no older than what a leader may have shown before the read began.
