@@ -190,6 +190,9 @@ pub trait MetaStore: Send + Sync + 'static {
 
     /// Returns up to `limit` rows in order, starting at `from` and ending before `to`. To continue,
     /// call again with `Bound::Excluded` of the last key. Fails with `Corrupt` or `Io`.
+    ///
+    /// RocksDB must step over every key that was deleted since it last compacted the range, so a
+    /// scan can be slow even if it returns few rows.
     fn scan(
         &self,
         table: Table,
