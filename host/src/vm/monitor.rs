@@ -7,6 +7,8 @@
 //! - A lease is counted from the moment at which its request was sent.
 //! - A guest without a lease is suspended. That waits neither for the cluster, nor for the host
 //!   daemon, nor for libvirt.
+//! - A new guest counts as protected until the MDS has answered a report of it, because the MDS
+//!   would restart it even if this host never heard that its restart has been switched on.
 //! - A restart fences all disks and then waits for [`FENCE_WAIT`], which outlasts a short lease.
 //! - A guest is destroyed only if it is suspended and the MDS says that it has lost a disk.
 
@@ -102,8 +104,9 @@ pub trait Hypervisor {
     async fn client(&self) -> Option<u64>;
     /// Whether the cluster confirms that the host daemon still has the VM's disks.
     async fn confirm(&self, uuid: &str) -> bool;
-    /// Checks that this host could run the VM, apart from its memory.
-    async fn examine(&self, vm: &VmOrder) -> Result<(), String>;
+    /// Checks that this host could run the VM, apart from its memory. Returns the bytes of memory in
+    /// the VM's definition.
+    async fn examine(&self, vm: &VmOrder) -> Result<u64, String>;
     /// Defines the VM, attaches its disks, and fences their earlier writers in all copysets.
     async fn take_disks(&self, vm: &VmOrder) -> Result<(), String>;
     /// Starts the VM whose disks were taken.
@@ -120,8 +123,29 @@ pub trait Hypervisor {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MonitorMemory {
     client: u64,
-    /// By the id of the state volume.
-    vms: BTreeMap<u64, WatchedVm>,
+    /// By the disk id of the state volume.
+    vms: BTreeMap<String, WatchedVm>,
+    /// The processes of all guests that are not new.
+    processes: BTreeSet<u64>,
+}
+
+impl MonitorMemory {
+    /// Treats the VMs of new guests as protected.
+    fn watch_new_guests(&mut self, guests: &[LocalGuest]) {
+        let known =
+            std::mem::replace(&mut self.processes, guests.iter().map(|it| it.process).collect());
+        if sim::injected(InjectedBug::NewGuestWithoutLease) {
+            return;
+        }
+        for guest in guests.iter().filter(|guest| !known.contains(&guest.process)) {
+            self.vms.entry(guest.state_disk.clone()).or_insert_with(|| WatchedVm {
+                uuid: guest.uuid.clone(),
+                state_disk: guest.state_disk.clone(),
+                is_protected: true,
+                ..WatchedVm::default()
+            });
+        }
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,7 +189,7 @@ impl WatchedVm {
 
 /// The result of [`Hypervisor::examine`], and the uptime at which it is due again.
 struct Examination {
-    obstacle: String,
+    result: Result<u64, String>,
     due: Duration,
 }
 
@@ -177,7 +201,7 @@ pub struct Monitor<H> {
     memory: RefCell<MonitorMemory>,
     /// The last reply of the MDS.
     orders: watch::Sender<VmHostOrders>,
-    examinations: RefCell<BTreeMap<u64, Examination>>,
+    examinations: RefCell<BTreeMap<String, Examination>>,
     freezes: RefCell<BTreeMap<u64, FreezeStatus>>,
     /// Makes the next report go out at once.
     news: Notify,
@@ -235,6 +259,7 @@ impl<H: Hypervisor> Monitor<H> {
         let now = self.host.uptime();
         let mut to_suspend = vec![];
         self.change(|memory| {
+            memory.watch_new_guests(guests);
             memory.vms.retain(|_, vm| {
                 let Some(guest) = vm.guest(guests) else {
                     vm.lease = None;
@@ -270,7 +295,7 @@ impl<H: Hypervisor> Monitor<H> {
             let vms = self.memory.borrow().vms.clone();
             let ending = vms.into_iter().filter_map(|(id, vm)| Some((id, vm.uuid, vm.lease?)));
             let ending = ending.filter(|(.., lease)| lease.expires < sent + SHORT_LEASE);
-            let confirm = async |(id, uuid, lease): (u64, String, Lease)| {
+            let confirm = async |(id, uuid, lease): (String, String, Lease)| {
                 let answer = timeout(CONFIRM_TIMEOUT, self.host.confirm(&uuid)).await;
                 (answer == Ok(true)).then_some((id, lease.process))
             };
@@ -312,8 +337,11 @@ impl<H: Hypervisor> Monitor<H> {
     fn report(&self, memory: &MonitorMemory, guests: &[LocalGuest]) -> VmHostReport {
         let examinations = self.examinations.borrow();
         let vms = memory.vms.iter().map(|(id, vm)| {
-            let obstacle = examinations.get(id).map(|it| it.obstacle.clone());
-            let mut report = VmReport { volume: *id, obstacle, ..VmReport::default() };
+            let mut report = VmReport { state_disk: id.clone(), ..VmReport::default() };
+            if let Some(Examination { result, .. }) = examinations.get(id) {
+                report.obstacle = Some(result.clone().err().unwrap_or_default());
+                report.defined_memory_bytes = result.clone().unwrap_or_default();
+            }
             if let Some(guest) = vm.guest(guests) {
                 report.set_activity(VmActivity::Running);
                 (report.disks, report.memory_bytes) = (guest.disks.clone(), guest.memory_bytes);
@@ -347,9 +375,12 @@ impl<H: Hypervisor> Monitor<H> {
     ) {
         let mut to_destroy = vec![];
         self.change(|memory| {
-            memory.vms.values_mut().for_each(|vm| vm.is_protected = false);
+            // The reply says nothing about guests that have appeared since the report.
+            for (id, vm) in &mut memory.vms {
+                vm.is_protected &= !reported.vms.contains_key(id);
+            }
             for order in &orders.vms {
-                let vm = memory.vms.entry(order.volume).or_default();
+                let vm = memory.vms.entry(order.state_disk.clone()).or_default();
                 vm.uuid.clone_from(&order.uuid);
                 vm.state_disk.clone_from(&order.state_disk);
                 vm.is_protected = order.is_protected;
@@ -366,7 +397,7 @@ impl<H: Hypervisor> Monitor<H> {
                     vm.ended.take_if(|(attempt, _)| *attempt == 0);
                 }
                 let was_suspended =
-                    reported.vms.get(&order.volume).is_some_and(WatchedVm::is_suspended);
+                    reported.vms.get(&order.state_disk).is_some_and(WatchedVm::is_suspended);
                 if order.has_lost_disks && was_suspended && vm.is_suspended() {
                     vm.ended = Some((0, "the guest has lost its disks".to_owned()));
                     to_destroy.push(guest);
@@ -385,15 +416,15 @@ impl<H: Hypervisor> Monitor<H> {
         loop {
             let mut vms = self.orders.borrow().vms.clone();
             vms.retain(|vm| vm.is_protected);
-            let protected = BTreeSet::from_iter(vms.iter().map(|vm| vm.volume));
+            let protected = BTreeSet::from_iter(vms.iter().map(|vm| &vm.state_disk));
             self.examinations.borrow_mut().retain(|id, _| protected.contains(id));
             for vm in &vms {
-                let due = self.examinations.borrow().get(&vm.volume).map(|it| it.due);
+                let due = self.examinations.borrow().get(&vm.state_disk).map(|it| it.due);
                 if due.is_none_or(|due| due <= self.host.uptime()) {
-                    let obstacle = self.host.examine(vm).await.err().unwrap_or_default();
-                    let due =
-                        self.host.uptime() + EXAMINE_INTERVALS[usize::from(!obstacle.is_empty())];
-                    self.examinations.borrow_mut().insert(vm.volume, Examination { obstacle, due });
+                    let result = self.host.examine(vm).await;
+                    let due = self.host.uptime() + EXAMINE_INTERVALS[usize::from(result.is_err())];
+                    let examination = Examination { result, due };
+                    self.examinations.borrow_mut().insert(vm.state_disk.clone(), examination);
                 }
             }
             sleep(CONFIRM_INTERVAL).await;
@@ -443,7 +474,7 @@ impl<H: Hypervisor> Monitor<H> {
         };
         if self.is_ordered(&vm) {
             let ended = Some((vm.start_attempt, failure));
-            self.change(|memory| memory.vms.get_mut(&vm.volume).map(|vm| vm.ended = ended));
+            self.change(|memory| memory.vms.get_mut(&vm.state_disk).map(|vm| vm.ended = ended));
         }
     }
 

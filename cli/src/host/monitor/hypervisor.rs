@@ -5,7 +5,7 @@
 
 use super::{RUN_FOLDER, one_thread, requirements};
 use crate::Result;
-use crate::domain::define::{DefineOptions, VmHost};
+use crate::domain::define::{DefineOptions, PreparedDefinition, VmHost};
 use crate::domain::freeze::FrozenGuest;
 use crate::domain::launch;
 use crate::domain::restart::drained_marker;
@@ -97,11 +97,11 @@ impl Libvirt {
     }
 
     /// Has the worker thread do something with a VM.
-    async fn on_worker(
+    async fn on_worker<T: Send + 'static>(
         &self,
         vm: &VmOrder,
-        work: for<'a> fn(&'a VmHost, VmOrder) -> LocalBoxFuture<'a, Result<()>>,
-    ) -> Result<(), String> {
+        work: for<'a> fn(&'a VmHost, VmOrder) -> LocalBoxFuture<'a, Result<T>>,
+    ) -> Result<T, String> {
         let (done, result) = oneshot::channel();
         let vm = vm.clone();
         let job: Job =
@@ -116,11 +116,14 @@ async fn state_volume(host: &VmHost, vm: &VmOrder) -> Result<mds::Volume> {
     look_up(host.cluster.mds(), vm.state_disk.parse().or_failure("the state volume's id")?).await
 }
 
-async fn examine(host: &VmHost, vm: VmOrder) -> Result<()> {
+/// Returns the bytes of memory in the VM's definition.
+async fn examine(host: &VmHost, vm: VmOrder) -> Result<u64> {
     let volume = state_volume(host, &vm).await?;
     let (restored, options) = (BTreeMap::new(), DefineOptions::default());
-    let xml = host.prepare(&volume, &restored, None, &options).await?.xml;
-    blocking("run virsh", move || requirements::check(&xml)).await
+    let PreparedDefinition { xml, domain, .. } =
+        host.prepare(&volume, &restored, None, &options).await?;
+    blocking("run virsh", move || requirements::check(&xml)).await?;
+    Ok(domain.memory_bytes)
 }
 
 async fn take_disks(host: &VmHost, vm: VmOrder) -> Result<()> {
@@ -225,7 +228,7 @@ impl Hypervisor for Libvirt {
         ask(&self.control, Request::Confirm(uuid.to_owned())).await.is_ok()
     }
 
-    async fn examine(&self, vm: &VmOrder) -> Result<(), String> {
+    async fn examine(&self, vm: &VmOrder) -> Result<u64, String> {
         self.on_worker(vm, |host, vm| examine(host, vm).boxed_local()).await
     }
 

@@ -21,6 +21,8 @@ pub enum Observation {
     Running {
         disks: Vec<VolumeId>,
         memory_bytes: u64,
+        /// The next value of [`VmRestartRow::known_holders`].
+        holders: Vec<(VolumeId, u64)>,
     },
     /// It has a QEMU that does not hold its disks, such as the destination of a migration.
     Bystander,
@@ -36,19 +38,37 @@ pub struct HostFacts {
     /// Without the memory of the VMs that the host has been told to start.
     pub free_memory_bytes: u64,
     pub is_drained: bool,
-    /// For each VM that the host has examined: why it could not run it, or an empty string.
-    pub obstacles: BTreeMap<VolumeId, String>,
+    /// For each VM that the host has examined: the bytes of memory in its definition, or why the
+    /// host could not run it.
+    pub examined: BTreeMap<VolumeId, Result<u64, String>>,
 }
 
 impl HostFacts {
-    /// Why the host cannot take a VM now.
+    /// Why the host cannot take a VM now, whose last guest had `memory_bytes`.
     pub fn obstacle(&self, vm: VolumeId, memory_bytes: u64) -> Option<&str> {
-        match self.obstacles.get(&vm) {
+        match self.examined.get(&vm) {
             _ if self.is_drained => Some("it is drained"),
             None => Some("it has not examined the VM, or the state volume is not assigned to it"),
-            Some(text) if !text.is_empty() => Some(text),
-            _ if self.free_memory_bytes < memory_bytes => Some("it has too little free memory"),
+            Some(Err(text)) => Some(text),
+            _ if self.free_memory_bytes < self.memory_of(vm, memory_bytes) => {
+                Some("it has too little free memory")
+            }
             _ => None,
+        }
+    }
+
+    /// Subtracts the memory of a VM that the host is going to start.
+    pub fn reserve(&mut self, vm: VolumeId, memory_bytes: u64) {
+        let needed = self.memory_of(vm, memory_bytes);
+        self.free_memory_bytes = self.free_memory_bytes.saturating_sub(needed);
+    }
+
+    /// A restart boots from the definition, which may have been edited since the last guest booted.
+    /// That guest still counts, because the host's examination may be older than it.
+    fn memory_of(&self, vm: VolumeId, memory_bytes: u64) -> u64 {
+        match self.examined.get(&vm) {
+            Some(Ok(defined)) => memory_bytes.max(*defined),
+            _ => memory_bytes,
         }
     }
 }
@@ -58,11 +78,11 @@ pub type Hosts = BTreeMap<String, HostFacts>;
 /// The row after `host`, in its boot `boot`, has reported on the VM.
 pub fn observe(row: &VmRestartRow, host: &str, boot: &str, seen: Observation) -> VmRestartRow {
     let mut row = row.clone();
-    if let Observation::Running { disks, memory_bytes } = seen {
+    if let Observation::Running { disks, memory_bytes, holders } = seen {
         let (host, boot) = (host.to_owned(), boot.to_owned());
         row.placement =
             Some(VmPlacement { host, boot, phase: VmPhase::Running, disks, memory_bytes });
-        return row;
+        return VmRestartRow { known_holders: holders, was_reported: true, ..row };
     }
     let Some(placement) = row.placement.as_mut().filter(|it| it.host == host) else { return row };
     let failure = match (placement.phase, seen) {
@@ -151,7 +171,7 @@ pub fn grant(
         phase: VmPhase::Starting { attempt },
         ..old
     });
-    VmRestartRow { placement, attempts }
+    VmRestartRow { placement, attempts, ..row.clone() }
 }
 
 /// The VMs that would not be restarted if their host died now, each with the reason. The VMs of one
@@ -172,9 +192,7 @@ pub fn unprotected(
                 alive.map(|(name, host)| (name.clone(), host.clone())).collect()
             });
             match choose(*vm, row, others, now_unix_ms).map(str::to_owned) {
-                Ok(name) => {
-                    others.entry(name).or_default().free_memory_bytes -= placement.memory_bytes;
-                }
+                Ok(name) => others.entry(name).or_default().reserve(*vm, placement.memory_bytes),
                 Err(why) => drop(found.insert(*vm, why)),
             }
         }
@@ -190,16 +208,17 @@ mod tests {
     const NOW: u64 = 10 * HOUR_MS;
 
     fn running_on(host: &str) -> VmRestartRow {
-        let seen = Observation::Running { disks: vec![VolumeId(9)], memory_bytes: 4 };
+        let seen =
+            Observation::Running { disks: vec![VolumeId(9)], memory_bytes: 4, holders: vec![] };
         observe(&VmRestartRow::default(), host, "boot", seen)
     }
 
     fn hosts(free: &[(&str, u64)]) -> Hosts {
-        let obstacles = BTreeMap::from([1, 2].map(|vm| (VolumeId(vm), String::new())));
+        let examined = BTreeMap::from([1, 2].map(|vm| (VolumeId(vm), Ok(1))));
         let host = |free_memory_bytes| HostFacts {
             free_memory_bytes,
             is_drained: false,
-            obstacles: obstacles.clone(),
+            examined: examined.clone(),
         };
         free.iter().map(|(name, free)| ((*name).to_owned(), host(*free))).collect()
     }
@@ -253,10 +272,19 @@ mod tests {
         let row = running_on("a");
         let mut hosts = hosts(&[("b", 9), ("c", 9), ("d", 9)]);
         hosts.get_mut("b").unwrap().is_drained = true;
-        hosts.get_mut("c").unwrap().obstacles.clear();
+        hosts.get_mut("c").unwrap().examined.clear();
         assert_eq!(choose(VM, &row, &hosts, NOW), Ok("d"));
-        hosts.get_mut("d").unwrap().obstacles.insert(VM, "no bridge".to_owned());
+        hosts.get_mut("d").unwrap().examined.insert(VM, Err("no bridge".to_owned()));
         assert!(choose(VM, &row, &hosts, NOW).unwrap_err().contains("d: no bridge"));
+    }
+
+    #[test]
+    fn a_vm_needs_the_memory_of_its_definition_if_that_has_grown() {
+        let row = running_on("a");
+        let mut hosts = hosts(&[("b", 9)]);
+        assert_eq!(choose(VM, &row, &hosts, NOW), Ok("b"));
+        hosts.get_mut("b").unwrap().examined.insert(VM, Ok(10));
+        assert!(choose(VM, &row, &hosts, NOW).unwrap_err().contains("too little free memory"));
     }
 
     #[test]

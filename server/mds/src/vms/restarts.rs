@@ -1,9 +1,12 @@
 //! The automatic restart of VMs: gives running guests their leases, and tells a host to start a VM
 //! whose host is gone. [`ogee_mds_planners::restarts`] makes the choices.
 //!
-//! Invariant: a guest's lease expires before the takeover time of its disks has passed. The MDS
-//! therefore need not remember leases, because a host that has opened the disks knows that all
-//! earlier leases on them have expired.
+//! Invariants:
+//! - A guest's lease expires before the takeover time of its disks has passed. The MDS therefore
+//!   need not remember leases, because a host that has opened the disks knows that all earlier
+//!   leases on them have expired.
+//! - A guest is replaced only if its monitor enforces its lease. That holds for a guest that the
+//!   monitor has reported, and for any guest that arrived after the restart was switched on.
 
 use super::freezes::Freezes;
 use super::monitors::{Monitors, REPORT_LIFE};
@@ -12,19 +15,23 @@ use crate::call::convert::count_of;
 use crate::call::error::Result;
 use crate::call::names;
 use crate::core::Core;
+use crate::memory::client_registry::LifeSign;
 use crate::volumes::taking::Takeovers;
 use ogee_common::id::VolumeId;
 use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::STATE_OF_LABEL;
-use ogee_common::owner::{Owner, OwnerKind};
+use ogee_common::owner::{DiskId, Owner, OwnerKind};
+use ogee_common::sim::{self, InjectedBug};
 use ogee_common::{clock, rng};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::mirrors::selection::disk_of;
+use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::vms::rows::{VmPhase, VmPlacement, VmRestartRow};
-use ogee_mds_machine::vms::{self, VmCommand};
+use ogee_mds_machine::vms::{self, DiskHolder, VmCommand};
 use ogee_mds_machine::volumes::namespace::VolumeSelector;
+use ogee_mds_machine::volumes::origins;
 use ogee_mds_machine::volumes::rows::VolumeRow;
-use ogee_mds_machine::{mirrors, unless_refused};
+use ogee_mds_machine::{Step, mirrors, unless_refused};
 use ogee_mds_planners::health::{Problem, ProblemKind};
 use ogee_mds_planners::restarts::{self, HostFacts, Hosts, Observation};
 use ogee_proto::mds::{self, VmActivity};
@@ -34,13 +41,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const VMS_PER_REPORT_MAX: usize = 20_000;
-/// A problem names so many VMs.
+/// The largest number of VMs that one problem names.
 const VMS_NAMED: usize = 5;
 
 /// A VM whose restart is switched on, and whose state volume is writable at this site.
 struct ProtectedVm {
     owner: Owner,
+    /// As it is stored.
+    stored: VmRestartRow,
+    /// With a placement also for a guest that holds the disks, but has not been reported.
     row: VmRestartRow,
+    /// The guest is older than the switching on of the restart, and has not been reported since.
+    /// Its monitor may not know that it must suspend the guest.
+    is_unconfirmed: bool,
 }
 
 /// What the MDS knows of the disks that a guest says it has.
@@ -89,7 +102,7 @@ impl Restarts {
         let hosts = self.hosts(&all);
         let caller = Caller::current();
         let mut vms = vec![];
-        for (id, ProtectedVm { row, .. }) in &all {
+        for (id, ProtectedVm { row, is_unconfirmed, .. }) in &all {
             if !self.core.read(|tx| caller.sees(tx, *id))? {
                 continue;
             }
@@ -100,7 +113,7 @@ impl Restarts {
             });
             vms.push(mds::VmRestart {
                 volume: id.0,
-                host: host.to_owned(),
+                host: if *is_unconfirmed { String::new() } else { host.to_owned() },
                 fallbacks: able.map(|(name, _)| name.clone()).collect(),
                 trouble: self.troubles.lock().get(id).map(|it| it.why.clone()).unwrap_or_default(),
                 recent_attempts: count_of(restarts::recent_attempts(row, clock::unix_ms()).len()),
@@ -119,22 +132,29 @@ impl Restarts {
         let boot = names::description(&r.boot)?;
         self.core.lead_for_guest().await?;
         let sees = |id| self.core.read(|tx| caller.sees(tx, id)).unwrap_or(false);
-        let reports = r.vms.iter().map(|report| (VolumeId(report.volume), report));
-        let reports: BTreeMap<_, _> = reports.filter(|(id, _)| sees(*id)).collect();
-        let examined = reports
-            .iter()
-            .filter_map(|(id, report)| Some((*id, names::excerpt(report.obstacle.as_ref()?))));
+        let mut reports = BTreeMap::new();
+        for report in &r.vms {
+            let Ok(disk) = report.state_disk.parse::<DiskId>() else { continue };
+            let id = self.core.read(|tx| origins::native(tx, disk))?.map(|native| native.volume);
+            reports.extend(id.filter(|id| sees(*id)).map(|id| (id, report)));
+        }
+        let examined = reports.iter().filter_map(|(id, report)| {
+            Some(match report.obstacle.as_deref()? {
+                "" => (*id, Ok(report.defined_memory_bytes)),
+                obstacle => (*id, Err(names::excerpt(obstacle))),
+            })
+        });
         let facts = HostFacts {
             free_memory_bytes: r.free_memory_bytes,
             is_drained: r.is_drained,
-            obstacles: examined.collect(),
+            examined: examined.collect(),
         };
         self.monitors.note(&host, r.client, facts);
 
         let mut orders = BTreeMap::new();
         for (id, report) in &reports {
             orders.extend(
-                self.take_report(&host, &boot, r.client, report).await?.map(|it| (*id, it)),
+                self.take_report(&host, &boot, r.client, *id, report).await?.map(|it| (*id, it)),
             );
         }
         self.start_vms_on(&host, &boot).await?;
@@ -158,7 +178,7 @@ impl Restarts {
 
     fn order_for(&self, state: VolumeId, vm: &Owner) -> Result<mds::VmOrder> {
         let state_disk = self.core.read(|tx| disk_of(tx, state))?.into();
-        Ok(mds::VmOrder { volume: state.0, state_disk, uuid: vm.id.clone(), ..Default::default() })
+        Ok(mds::VmOrder { state_disk, uuid: vm.id.clone(), ..Default::default() })
     }
 
     /// Records what a host says about a VM. Returns the verdict on its guest, if it has one.
@@ -167,11 +187,12 @@ impl Restarts {
         host: &str,
         boot: &str,
         client: u64,
+        id: VolumeId,
         report: &mds::VmReport,
     ) -> Result<Option<mds::VmOrder>> {
-        let id = VolumeId(report.volume);
         let Some(state) = self.core.row::<VolumeRow>(&id)? else { return Ok(None) };
         let Some(owner) = &state.owner else { return Ok(None) };
+        let old = self.core.row::<VmRestartRow>(&id)?;
         let mut verdict = None;
         let seen = match report.activity() {
             VmActivity::Unspecified => return Ok(None),
@@ -188,15 +209,38 @@ impl Restarts {
                 verdict = Some(mds::VmOrder { lease_millis, has_lost_disks: is_lost, ..order });
                 // Without a lease the guest is suspended, and must not take back the placement from
                 // the host that is about to replace it.
-                attached.filter(|_| !lease.is_zero()).map_or(Observation::Bystander, |disks| {
-                    Observation::Running { disks, memory_bytes: report.memory_bytes }
-                })
+                match attached.filter(|_| !lease.is_zero()).zip(old.as_ref()) {
+                    Some((disks, old)) => {
+                        let holders = self.known_holders(&state, old, client, &disks)?;
+                        Observation::Running { disks, memory_bytes: report.memory_bytes, holders }
+                    }
+                    None => Observation::Bystander,
+                }
             }
         };
-        if let Some(old) = self.core.row::<VmRestartRow>(&id)? {
+        if let Some(old) = old {
             self.update(id, &old, restarts::observe(&old, host, boot, seen)).await?;
         }
         Ok(verdict)
+    }
+
+    /// The holders that will not count as a new guest after the one of `client` has been shut down:
+    /// its own, which remain if its daemon cannot detach, and those of failed migrations.
+    fn known_holders(
+        &self,
+        state: &VolumeRow,
+        old: &VmRestartRow,
+        client: u64,
+        disks: &[VolumeId],
+    ) -> Result<Vec<(VolumeId, u64)>> {
+        let holders = self.core.read(|tx| vms::holders(tx, state, disks.iter().copied()))?;
+        let is_known = |it: &&DiskHolder| {
+            let silence = || self.takeovers.clients.unheard(LifeSign::Destination(it.holder));
+            it.client == client
+                || old.known_holders.contains(&it.key())
+                || (it.is_destination && silence() >= REPORT_LIFE)
+        };
+        Ok(holders.iter().filter(is_known).map(DiskHolder::key).collect())
     }
 
     fn guest_disks(&self, state: &VolumeRow, client: u64, disks: &[String]) -> Result<GuestDisks> {
@@ -246,17 +290,24 @@ impl Restarts {
             let hosts: &mut Hosts = hosts.get_or_insert_with(|| self.hosts(&all));
             let now = clock::unix_ms();
             let Ok(best) = self.choose(*id, vm, hosts) else { continue };
-            hosts.entry(best.clone()).or_default().free_memory_bytes -= placement.memory_bytes;
+            hosts.entry(best.clone()).or_default().reserve(*id, placement.memory_bytes);
             if best == host {
                 tracing::warn!(target: "controlpath", vm = %vm.owner, from = placement.host, to = host, "restarting a VM");
                 let new = restarts::grant(&vm.row, host, boot, rng::nonzero_u64(), now);
-                self.update(*id, &vm.row, new).await?;
+                self.update(*id, &vm.stored, new).await?;
             }
         }
         Ok(())
     }
 
     fn choose(&self, id: VolumeId, vm: &ProtectedVm, hosts: &Hosts) -> Result<String, String> {
+        if vm.is_unconfirmed && !sim::injected(InjectedBug::RestartUnconfirmed) {
+            return Err(format!(
+                "its host has been unreachable since the restart was switched on, so its guest \
+                 may still be running; if it is not, run on another host: ogee vm start {}",
+                vm.owner.name
+            ));
+        }
         // A host that still reports a guest whose daemon hangs cannot start the VM again.
         let stuck = vm.row.placement.as_ref().filter(|it| it.phase != VmPhase::Lost);
         let mut others = hosts.clone();
@@ -297,22 +348,54 @@ impl Restarts {
                     && is_writable
                     && !state.is_deleted()
                 {
-                    all.insert(id, ProtectedVm { owner, row });
+                    all.insert(id, self.with_unreported_guest(tx, owner, &state, row)?);
                 }
             }
             Ok(all)
         })
     }
 
+    /// A host may fail between the arrival of a guest and its next report. The holders of the disks
+    /// still show such a guest, because they are recorded before the guest runs.
+    fn with_unreported_guest(
+        &self,
+        tx: &Tx<'_>,
+        owner: Owner,
+        state: &VolumeRow,
+        stored: VmRestartRow,
+    ) -> Step<ProtectedVm> {
+        let mut vm = ProtectedVm { owner, row: stored.clone(), stored, is_unconfirmed: false };
+        if vm.row.placement.is_some() || sim::injected(InjectedBug::IgnoreUnreportedGuest) {
+            return Ok(vm);
+        }
+        let known = &vm.row.known_holders;
+        let holders = vms::holders(tx, state, known.iter().map(|(disk, _)| *disk))?;
+        let arrived = holders.iter().find(|it| !known.contains(&it.key()));
+        let unconfirmed = holders.first().filter(|_| !vm.row.was_reported);
+        let Some(guest) = arrived.or(unconfirmed) else { return Ok(vm) };
+        // The source of a migration may be the unconfirmed guest, and its destination a new one.
+        vm.is_unconfirmed =
+            !vm.row.was_reported && holders.iter().any(|it| known.contains(&it.key()));
+        vm.row.placement = Some(VmPlacement {
+            host: self.monitors.host_of(guest.client).unwrap_or_else(|| guest.host.clone()),
+            boot: String::new(),
+            // No report is expected from the host, so only the silence of its daemon counts.
+            phase: VmPhase::Lost,
+            disks: holders.iter().map(|it| it.disk).collect(),
+            memory_bytes: 0,
+        });
+        Ok(vm)
+    }
+
     /// The hosts that are reporting, less the memory of the VMs that they are about to start.
     fn hosts(&self, vms: &BTreeMap<VolumeId, ProtectedVm>) -> Hosts {
         let mut hosts = self.monitors.alive();
-        for placement in vms.values().filter_map(|vm| vm.row.placement.as_ref()) {
-            if let VmPhase::Starting { .. } = placement.phase
-                && let Some(HostFacts { free_memory_bytes: free, .. }) =
-                    hosts.get_mut(&placement.host)
+        for (id, vm) in vms {
+            if let Some(placement) = &vm.row.placement
+                && let VmPhase::Starting { .. } = placement.phase
+                && let Some(host) = hosts.get_mut(&placement.host)
             {
-                *free = free.saturating_sub(placement.memory_bytes);
+                host.reserve(*id, placement.memory_bytes);
             }
         }
         hosts

@@ -17,7 +17,12 @@ pub(super) fn golden_row() -> VmRestartRow {
         memory_bytes: 1000,
     };
     let attempt = RestartAttempt { host: "h".into(), unix_ms: 1000, failure: Some("f".into()) };
-    VmRestartRow { placement: Some(placement), attempts: vec![attempt] }
+    VmRestartRow {
+        placement: Some(placement),
+        known_holders: vec![(VolumeId(3), 9)],
+        was_reported: true,
+        attempts: vec![attempt],
+    }
 }
 
 pub(super) fn golden_commands() -> [Command; 2] {

@@ -7,8 +7,13 @@ use serde::{Deserialize, Serialize};
 /// Exists while the automatic restart of a VM is on. The key is the VM's state volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmRestartRow {
-    /// `None` while the VM is shut down.
+    /// `None` while no host has reported a running guest, or the last guest was shut down.
     pub placement: Option<VmPlacement>,
+    /// The VM's disks and their holders when a host last reported its guest, or else when the
+    /// restart was switched on. Any other holder belongs to a guest that has arrived since.
+    pub known_holders: Vec<(VolumeId, u64)>,
+    /// Whether any host has reported a guest since the restart was switched on.
+    pub was_reported: bool,
     /// The most recent attempts to restart it, oldest first.
     pub attempts: Vec<RestartAttempt>,
 }
@@ -33,7 +38,7 @@ pub enum VmPhase {
         /// Random, and not 0.
         attempt: u64,
     },
-    /// The host is known not to run it any more, although nobody has shut it down.
+    /// The host has not reported that it runs the VM, although nobody has shut the VM down.
     Lost,
 }
 

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use ogee_client::{
     AttachOptions, BlockDevice, Cluster, ClusterConfig, OpenError, OpenMode, Volume,
 };
+use ogee_common::id::AttachEpoch;
 use ogee_common::owner::{DiskId, Owner, OwnerKind};
 use ogee_common::rng;
 use ogee_host::vm::monitor::{
@@ -34,6 +35,7 @@ const POLL: Duration = Duration::from_millis(100);
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(30);
 const PAGE_BYTES: u32 = 4096;
+const MEMORY_BYTES: u64 = 1 << 20;
 
 /// The host of a hypervisor's daemon.
 pub(super) const fn daemon_of(hypervisor: Host) -> Host {
@@ -44,10 +46,22 @@ pub(super) fn owner() -> Owner {
     Owner { kind: OwnerKind::Vm, id: "protected".into(), name: "protected".into() }
 }
 
+fn new_holder() -> AttachOptions {
+    let holder = NonZeroU64::new(rng::nonzero_u64());
+    AttachOptions { owner: Some(owner()), holder, ..AttachOptions::default() }
+}
+
 #[derive(Debug, Clone, Copy)]
 enum DaemonRequest {
     /// Opens the disk and fences its earlier writers.
     Take,
+    /// Becomes the destination of a migration of the guest that has this attach.
+    Expect {
+        boot: Option<AttachEpoch>,
+        migrations: u64,
+    },
+    /// Attaches the disk for a guest that has migrated here.
+    TakeOver,
     Confirm,
     Release,
 }
@@ -148,6 +162,23 @@ impl Fleet {
         self.set_qemu(host, Some(Qemu { process: rng::nonzero_u64(), is_suspended: false }));
     }
 
+    /// Like `virsh migrate`, up to the moment at which the guest runs at its destination. The
+    /// destination's daemon attaches the disk only with [`Self::finish_migration`].
+    pub(super) async fn migrate(&self, from: Host, to: Host) -> bool {
+        let Some(source) = self.machine(from).holder.clone() else { return false };
+        let expect = DaemonRequest::Expect { boot: source.boot, migrations: source.migrations + 1 };
+        let is_expected = self.ask(to, expect).await;
+        if is_expected {
+            self.stop_guest(from);
+            self.boot(to);
+        }
+        is_expected
+    }
+
+    pub(super) async fn finish_migration(&self, to: Host) -> bool {
+        self.ask(to, DaemonRequest::TakeOver).await
+    }
+
     /// Ends a guest. libvirt's hook then has the disk detached.
     pub(super) fn stop_guest(&self, host: Host) {
         self.set_qemu(host, None);
@@ -197,8 +228,12 @@ impl Fleet {
         let volume = opened.map_err(
             |error| matches!(error, OpenError::Attach { source, .. } if source.kind.passes()),
         )?;
-        let last_epoch = volume.attach_info().epoch;
-        self.machine(host).holder = Some(AttachOptions { last_epoch, ..options.clone() });
+        let info = volume.attach_info();
+        self.machine(host).holder = Some(AttachOptions {
+            last_epoch: info.epoch,
+            boot: Some(info.boot),
+            ..options.clone()
+        });
         Ok(volume)
     }
 
@@ -230,8 +265,20 @@ impl Fleet {
                     matches!(confirmed, Ok(Ok(())))
                 }
                 (DaemonRequest::Take, _) if !reply.is_closed() => {
-                    let taken = timeout(DAEMON_TIMEOUT, self.take(cluster, host, disk)).await;
-                    taken == Ok(Some(()))
+                    let mode = OpenMode::ReadWrite { steal: false };
+                    let take = self.take(cluster, host, disk, mode, new_holder());
+                    timeout(DAEMON_TIMEOUT, take).await == Ok(Some(()))
+                }
+                (DaemonRequest::Expect { boot, migrations }, _) => {
+                    let options = AttachOptions { boot, migrations, ..new_holder() };
+                    let is_recorded = self.begin_migration(cluster, &options).await.is_ok();
+                    self.machine(host).holder = Some(options);
+                    is_recorded
+                }
+                (DaemonRequest::TakeOver, _) => {
+                    let options = self.machine(host).holder.clone().unwrap_or_default();
+                    let take = self.take(cluster, host, disk, OpenMode::TakeOver, options);
+                    timeout(DAEMON_TIMEOUT, take).await == Ok(Some(()))
                 }
                 (DaemonRequest::Release, Some(volume)) => {
                     disk.take();
@@ -247,16 +294,24 @@ impl Fleet {
         }
     }
 
+    async fn begin_migration(&self, cluster: &Cluster, options: &AttachOptions) -> Result<()> {
+        let (disk, _) = self.volumes.get().expect("the VM exists");
+        let (name, as_reader) = (disk.selector(), AttachOptions::default());
+        let reader =
+            Volume::open_disk(cluster, disk, &name, OpenMode::ReadOnly, &as_reader).await?;
+        reader.begin_migration(options).await?;
+        Ok(())
+    }
+
     async fn take(
         &self,
         cluster: &Cluster,
         host: Host,
         disk: &RefCell<Option<Volume>>,
+        mode: OpenMode,
+        options: AttachOptions,
     ) -> Option<()> {
-        let holder = NonZeroU64::new(rng::nonzero_u64());
-        let options = AttachOptions { owner: Some(owner()), holder, ..AttachOptions::default() };
-        let volume =
-            self.open(cluster, host, OpenMode::ReadWrite { steal: false }, &options).await.ok()?;
+        let volume = self.open(cluster, host, mode, &options).await.ok()?;
         disk.replace(Some(volume.clone()));
         volume.anchor().await.ok()?;
         let page = volume.read(0, PAGE_BYTES).await.ok()?.to_vec();
@@ -313,7 +368,7 @@ impl Hypervisor for SimulatedHypervisor {
             state_disk: state.to_string(),
             process: qemu.process,
             disks: vec![disk.to_string()],
-            memory_bytes: 1 << 20,
+            memory_bytes: MEMORY_BYTES,
         }))
     }
 
@@ -340,8 +395,8 @@ impl Hypervisor for SimulatedHypervisor {
         self.fleet.ask(self.host, DaemonRequest::Confirm).await
     }
 
-    async fn examine(&self, _: &VmOrder) -> Result<(), String> {
-        Ok(())
+    async fn examine(&self, _: &VmOrder) -> Result<u64, String> {
+        Ok(MEMORY_BYTES)
     }
 
     async fn take_disks(&self, _: &VmOrder) -> Result<(), String> {
