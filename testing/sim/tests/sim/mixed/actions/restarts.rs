@@ -69,11 +69,9 @@ async fn wait_for(
 /// Resets the count of attempts, which the actions would otherwise use up.
 pub(in super::super) async fn require_running(op: &Operator) -> Result<Host> {
     let (mds, until) = (op.mds(0), clock::now() + TIMEOUT);
-    let (_, state) = op.fleet.volumes.get().context("there is no protected VM")?;
     let before = op.fleet.acknowledged();
     loop {
-        let request = m::SetVmRestartRequest { volume: state.volume.0, is_on: true };
-        at_last(|| mds.set_vm_restart(request)).await?;
+        switch_restart(op, true).await?;
         sleep(Duration::from_secs(1)).await;
         let listed = at_last(|| mds.list_vm_restarts()).await?.vms;
         op.fleet.check()?;
@@ -205,17 +203,103 @@ pub(super) async fn restart_daemons(op: &mut Operator, _vm: usize) -> Result<Out
     end(op).await
 }
 
-/// A VM that was shut down stays off, even if its last host then dies.
+/// A VM that was shut down stays off, even if its last host then dies. Sometimes that host's daemon
+/// is down already, so that the disk remains attached.
 pub(super) async fn power_guest_off(op: &mut Operator, _vm: usize) -> Result<Outcome> {
     let host = begin(op).await?;
-    op.control.note("shut protected VM down", host);
+    let stays_attached = op.rng.random_bool(0.5);
+    op.control.note("shut protected VM down", (host, stays_attached));
+    if stays_attached {
+        op.control.order(&[daemon_of(host)], Order::Kill);
+    }
     op.fleet.stop_guest(host);
     sleep(SETTLE).await;
     op.fleet.power_off(host);
     sleep(RESTART_LIMIT).await;
     ensure!(op.fleet.guests().is_empty(), "a VM that was off has been started");
     op.fleet.power_on(host);
-    let next = HYPERVISORS[op.rng.random_range(0..HYPERVISORS.len())];
+    let next = any_hypervisor(op);
     ensure!(op.fleet.start_by_hand(next).await, "the protected VM does not start");
+    end(op).await
+}
+
+fn any_hypervisor(op: &mut Operator) -> Host {
+    HYPERVISORS[op.rng.random_range(0..HYPERVISORS.len())]
+}
+
+async fn switch_restart(op: &Operator, is_on: bool) -> Result<()> {
+    let (_, state) = op.fleet.volumes.get().context("there is no protected VM")?;
+    let (mds, request) = (op.mds(0), m::SetVmRestartRequest { volume: state.volume.0, is_on });
+    at_last(|| mds.set_vm_restart(request)).await?;
+    Ok(())
+}
+
+/// Starts the VM by hand on a host that dies or is cut off before its monitor has reported the
+/// guest. Sometimes the restart has been switched on so recently that this monitor does not know.
+pub(super) async fn fail_after_start(op: &mut Operator, _vm: usize) -> Result<Outcome> {
+    let (old, host) = (begin(op).await?, any_hypervisor(op));
+    let [is_newly_protected, dies, loses_leader] = [(); 3].map(|()| op.rng.random_bool(0.5));
+    op.control.note("fail after start", (host, is_newly_protected, dies, loses_leader));
+    let storage = [op.control.site(0).mds, chunkservers(op)].concat();
+    op.fleet.stop_guest(old);
+    switch_restart(op, !is_newly_protected).await?;
+    sleep(SETTLE).await;
+    separate(op, &[host], &storage, true);
+    switch_restart(op, true).await?;
+    ensure!(op.fleet.start_by_hand(host).await, "the protected VM does not start");
+    if dies {
+        op.fleet.power_off(host);
+    }
+    separate(op, &[daemon_of(host)], &storage, true);
+    let mut until = clock::now() + RESTART_LIMIT;
+    if loses_leader {
+        // The next leader knows only what is in the log, and measures the takeover time anew.
+        op.control.order(&op.control.site(0).mds, Order::Kill);
+        sleep(Duration::from_secs(1)).await;
+        op.control.order(&op.control.site(0).mds, Order::Start);
+        until += SETTLE;
+    }
+    require_restart(op, host, until).await?;
+    separate(op, &[host, daemon_of(host)], &storage, false);
+    if dies {
+        op.fleet.power_on(host);
+    }
+    end(op).await
+}
+
+/// Migrates the guest to a host that dies at once, before or after it has attached the disk. The
+/// source then reports that it no longer has the guest, as it would after a shutdown.
+pub(super) async fn kill_after_migration(op: &mut Operator, _vm: usize) -> Result<Outcome> {
+    let (source, host) = (begin(op).await?, any_hypervisor(op));
+    if host == source {
+        op.control.pause_faults(false);
+        return Ok(Outcome::Skipped);
+    }
+    let attaches = op.rng.random_bool(0.6);
+    op.control.note("power off after migration", (source, host, attaches));
+    ensure!(op.fleet.migrate(source, host).await, "the protected VM does not migrate");
+    ensure!(!attaches || op.fleet.finish_migration(host).await, "the guest gets no disk");
+    op.fleet.power_off(host);
+    require_restart(op, host, clock::now() + RESTART_LIMIT).await?;
+    op.fleet.power_on(host);
+    end(op).await
+}
+
+/// Switches the restart on while the guest's host is cut off. That host will not suspend the guest,
+/// so the VM must be reported as down instead of being restarted.
+pub(super) async fn protect_cut_off_guest(op: &mut Operator, _vm: usize) -> Result<Outcome> {
+    let host = begin(op).await?;
+    op.control.note("protect a guest that is cut off", host);
+    let storage = [op.control.site(0).mds, chunkservers(op)].concat();
+    switch_restart(op, false).await?;
+    sleep(SETTLE).await;
+    separate(op, &[host, daemon_of(host)], &storage, true);
+    switch_restart(op, true).await?;
+    sleep(RESTART_LIMIT).await;
+    op.fleet.check()?;
+    let mds = op.mds(0);
+    let listed = at_last(|| mds.list_vm_restarts()).await?.vms;
+    ensure!(listed.iter().any(|vm| !vm.trouble.is_empty()), "nothing is reported: {listed:?}");
+    separate(op, &[host, daemon_of(host)], &storage, false);
     end(op).await
 }
