@@ -157,6 +157,32 @@ def test_a_suspended_guest_resumes_if_nobody_has_replaced_it(rig):
     die(vm)
 
 
+def test_a_vm_is_restarted_if_its_host_dies_before_reporting_it(rig):
+    """The monitor is stopped first, so that the test does not have to be faster than its report."""
+    vm = protected_vm(rig)
+    rig.hv2.run("systemctl stop ogee-vm")
+    vm.migrate("--persistent")
+    with watched(vm):
+        assert die(vm) < rig.takeover_seconds + 30
+
+        say("the same after a start")
+        vm.destroy()
+        rig.hv2.run(f"systemctl stop ogee-vm; ogee vm start {vm.name}")
+        vm.booted_on(rig.hv2)
+        problem(rig, "vm-unprotected", "ogee-vm on hv2 is silent")
+        assert die(vm) < rig.takeover_seconds + 30
+
+
+def test_the_restart_needs_the_monitor_of_a_running_guest(rig):
+    vm = Vm(rig, "vhost-user").define([rig.hv1]).start(rig.hv1)
+    rig.hv1.run(f"{AS_OPERATOR} vm import {vm.name}; systemctl stop ogee-vm")
+    assert "systemctl status ogee-vm" in rig.hv1.refuses(f"{AS_OPERATOR} vm set {vm.name} --restart on")
+    with watched(vm), rig.hv1.cut_from("storage"):
+        problem(rig, "vm-down", "its guest may still be running")
+    rig.hv1.run("systemctl start ogee-vm")
+    protect(rig, vm.name)
+
+
 def problems(rig):
     status = rig.storage.attempt("ogee --json status").stdout
     return [it for it in json.loads(status)["problems"] if it["kind"].startswith("vm-")]
