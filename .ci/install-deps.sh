@@ -6,7 +6,8 @@
 #   .ci/install-deps.sh demo    also QEMU and the tools that make a guest image
 #   .ci/install-deps.sh test    what `make test` needs
 #   .ci/install-deps.sh system  also what `make test-system` needs (the default)
-#   .ci/install-deps.sh rig     what the suites with containers need, such as libvirt and cinder
+#   .ci/install-deps.sh rig     what the suites with containers need, such as compat and cinder
+#   .ci/install-deps.sh libvirt the same, and Ceph, from which the suite libvirt imports a VM
 #   .ci/install-deps.sh nvme    what the suites nvme and nvme-fleet need
 #   .ci/install-deps.sh soak    what the suite soak needs
 #   .ci/install-deps.sh image   what packs the OCI image
@@ -61,6 +62,7 @@ command -v npm >/dev/null || system+=(npm:npm)
 soak=(xfsprogs:mkfs.xfs python3-fusepy: python3-libnbd:nbdsh python3-matplotlib:)
 rig=(mmdebstrap:mmdebstrap systemd-container:systemd-nspawn iproute2:ip procps:pgrep gcc:gcc
     libc6-dev: python3:python3 python3-venv: kmod:modprobe)
+ceph=(ceph-mon:ceph-mon ceph-osd:ceph-osd ceph-common:rbd)
 nvme=(debian-archive-keyring: iproute2:ip kmod:modprobe nftables:nft python3:python3 gcc:gcc
     libc6-dev:)
 packers=(g++-11:g++-11 dpkg:dpkg-deb rpm:rpmbuild python3-wheel: mmdebstrap:mmdebstrap
@@ -70,6 +72,7 @@ case ${1:-system} in
     demo) needed=("${build[@]}" "${demo[@]}") ;;
     soak) needed=("${demo[@]}" "${pytest[@]}" "${rig[@]}" "${nvme[@]}" "${soak[@]}") ;;
     rig) needed=("${demo[@]}" "${pytest[@]}" "${rig[@]}") ;;
+    libvirt) needed=("${demo[@]}" "${pytest[@]}" "${rig[@]}" "${ceph[@]}") ;;
     nvme) needed=("${demo[@]}" "${pytest[@]}" "${nvme[@]}") ;;
     image) needed=(mmdebstrap:mmdebstrap umoci:umoci) ;;
     release)
@@ -78,7 +81,7 @@ case ${1:-system} in
         needed=("${build[@]}" "${packers[@]}") ;;
     test) needed=("${build[@]}" "${demo[@]}" "${pytest[@]}" "${quick[@]}") ;;
     system) needed=("${build[@]}" "${demo[@]}" "${pytest[@]}" "${quick[@]}" "${system[@]}") ;;
-    *) die "unknown job $1; use build, demo, test, system, rig, nvme, soak, image or release" ;;
+    *) die "unknown job $1; use build, demo, test, system, rig, libvirt, nvme, soak, image or release" ;;
 esac
 
 command -v cargo >/dev/null || die "cargo is missing; install Rust 1.95 or later with rustup"

@@ -293,13 +293,7 @@ def test_a_running_vm_with_three_disks_moves_in(rig, outside):
     say(host.run(f"{VM} import {vm.name}"))
     vm.check()
     assert rig.volumes() - before == {f"{vm.name}-{it}" for it in ("vda", "vdb", "vdc", "state")}
-    switched = time.monotonic()
-
-    def counted_since():
-        space = rig.storage.ogee(f"volume show {vm.name}-vdc")["space"]
-        return space and space["counted_ms_ago"] < 1000 * (time.monotonic() - switched - 1) and space
-
-    assert 0 < wait_for("a count of the space", counted_since, pause=1)["volume_bytes"] < 32 << 20
+    assert 0 < vm.counted_bytes("vdc") < 32 << 20
     # That was the block device, which arrives as data. The holes of a file arrive as write-zeroes.
     assert rig.storage.ogee(f"volume show {vm.name}-vdb")["space"]["volume_bytes"] < 32 << 20
     host.run(f"cd /var/lib/libvirt/images; ls {vm.name}.qcow2 {vm.name}.raw {vm.name}.lv")

@@ -159,6 +159,16 @@ class Vm:
         if self.host and not self.paused:
             wait_for(f"IO of {self.name} on {self.host.name}", has_turned, pause=0.1)
 
+    def counted_bytes(self, disk):
+        """The space that an imported disk takes, by a count that is newer than this call."""
+        began = time.monotonic()
+
+        def new_count():
+            space = self.rig.storage.ogee(f"volume show {self.name}-{disk}")["space"]
+            return space and space["counted_ms_ago"] < 1000 * (time.monotonic() - began - 1) and space
+
+        return wait_for("a count of the space", new_count, pause=1)["volume_bytes"]
+
     def wait_for_errors(self, host):
         wait_for(f"errors in the fenced {self.name} on {host.name}",
                  lambda: any(report.errors for report in self.new_reports(host)))

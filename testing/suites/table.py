@@ -209,7 +209,7 @@ SUITES = [
           needs="root", install=packages("nvme"), build="build"),
     Suite("libvirt", LONG, "libvirt hosts: the usual mistakes, whole VMs, failovers, random steps",
           [pytest("libvirt")],
-          needs="root", install=packages("rig"), build="programs"),
+          needs="root", install=packages("libvirt"), build="programs"),
     Suite("stock-host", LONG, "a hypervisor with its own kernel, AppArmor and nested KVM",
           [pytest("libvirt")],
           needs="root", install=packages("rig"), build="programs"),
