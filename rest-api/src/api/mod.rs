@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `router.rs` | routes, authentication, timeouts, metrics |
 //! | `tokens.rs` | the tokens file |
+//! | `revoked.rs` | the names that the cluster has revoked |
 //! | `cross_site.rs` | refuses web pages where there are no tokens |
 //! | `problem.rs` | problems (RFC 9457) |
 //! | `input.rs` | paths, queries, bodies, idempotency keys, cursors |
@@ -32,6 +33,7 @@ mod openapi;
 mod policies;
 mod pool_moves;
 mod problem;
+mod revoked;
 mod router;
 mod settings;
 mod snapshots;
@@ -71,6 +73,8 @@ pub(super) struct Api {
     repositories: Repositories,
     /// `None` disables authentication.
     tokens: Option<Tokens>,
+    /// Empty in snapclone, which has no state of its own to protect.
+    revoked: revoked::RevokedNames,
     metrics: Arc<ServiceMetrics>,
     /// Time and result of the last MDS health check.
     health: Mutex<Option<(Instant, bool)>>,
@@ -92,6 +96,7 @@ impl Api {
             console: None,
             repositories,
             tokens,
+            revoked: Default::default(),
             metrics,
             health: Mutex::new(None),
             requests: Default::default(),
@@ -143,7 +148,12 @@ pub fn rest_api(
         api.client.clone(),
         api.mds.clone(),
     ));
-    router(Arc::new(Api { console: Some(console), ..api })).layer(sessions)
+    let api = Arc::new(Api { console: Some(console), ..api });
+    // With any other certificate, the console serves only the holder of that certificate.
+    if api.cluster.principal().is_none_or(|own| own.role.is_trusted()) {
+        tokio::spawn(revoked::follow(Arc::downgrade(&api)));
+    }
+    router(api).layer(sessions)
 }
 
 /// How a handler gets the [`Api`].

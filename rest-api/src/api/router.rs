@@ -1,7 +1,8 @@
 //! Routes, and the middleware for authentication, timeouts and metrics.
 //!
-//! Invariants: a request without a valid token or session reaches only [`PUBLIC`]; a
-//! viewer reaches no handler that changes anything; metric labels are the patterns of the routes.
+//! Invariants: a request without a valid token or session, or under a name that the console knows
+//! to be revoked, reaches only [`PUBLIC`]; a viewer reaches no handler that changes anything;
+//! metric labels are the patterns of the routes.
 //! Handlers call on behalf of the token, so the MDS applies the same rules as to a certificate.
 
 use super::problem::{Problem, ProblemKind, ProblemView};
@@ -135,10 +136,11 @@ async fn attend(State(api): State<Arc<Api>>, request: Request, next: Next) -> Re
     let is_public = PUBLIC.contains(&request.uri().path());
     let route = route(&request);
     let reads = matches!(*request.method(), Method::GET | Method::HEAD);
-    if !is_public && (!reads || who.is_none()) {
+    let is_revoked = !is_public && who.as_ref().is_some_and(|who| api.revoked.contains(&who.name));
+    if !is_public && (!reads || who.is_none() || is_revoked) {
         // The MDS logs the result, but it sees only this service's address.
         let from = request.extensions().get::<SocketAddr>().map(tracing::field::display);
-        let is_denied = who.as_ref().is_none_or(|who| who.role == Role::Viewer);
+        let is_denied = is_revoked || who.as_ref().is_none_or(|who| who.role == Role::Viewer);
         let who = who.as_ref().map_or("unknown".to_owned(), ToString::to_string);
         tracing::info!(
             target: "audit",
@@ -159,6 +161,9 @@ async fn attend(State(api): State<Arc<Api>>, request: Request, next: Next) -> Re
         None => {
             let wanted = "send the header Authorization: Bearer TOKEN, with a known token";
             Err(Problem::new(ProblemKind::Unauthorized, wanted))
+        }
+        Some(who) if is_revoked => {
+            Err(Problem::new(ProblemKind::Forbidden, format!("{} is revoked", who.name)))
         }
         Some(who) if who.role == Role::Viewer && !reads && !is_public => {
             Err(Problem::new(ProblemKind::Forbidden, "a viewer changes nothing"))

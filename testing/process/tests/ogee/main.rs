@@ -5,6 +5,7 @@ mod backup_faults;
 mod backup_jobs;
 mod backup_names;
 mod command;
+mod console;
 mod curve_api;
 mod dev_cluster;
 mod everyday;
