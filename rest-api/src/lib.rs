@@ -8,12 +8,14 @@
 //! | `guide.rs` | the guide as HTML |
 //! | `curve/` | Curve's API |
 //! | `listen.rs` | the HTTP server |
+//! | `connections.rs` | shares that server's connections among its clients |
 //! | `snapclone_daemon.rs` | serves both APIs beside snapclone's tasks |
 //!
 //! `ogee daemon console` serves the page and the REST API. `ogee daemon snapclone` serves the two
 //! APIs.
 
 mod api;
+mod connections;
 mod console;
 mod curve;
 mod guide;

@@ -1,39 +1,33 @@
 //! Serves a router over HTTP/1.1, on TCP with optional TLS or on a UNIX socket.
 //!
-//! Invariants: at most `API_CONNECTIONS_MAX` connections are served at once; others wait in the
-//! kernel's backlog, and replace those that are idle. A client that does not send its request
-//! headers in time is disconnected. At shutdown the listener closes, and requests in flight get
-//! `API_SHUTDOWN_TIMEOUT` to finish.
+//! Invariants: a client that does not send its request headers in time is disconnected. At shutdown
+//! the listener closes, and requests in flight get `API_SHUTDOWN_TIMEOUT` to finish.
+//! `connections.rs` limits the number of connections.
 
+use crate::connections::{Connections, IdleSince, origin};
 use axum::Router;
 use futures_util::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use ogee_common::clock::{self, Instant};
+use ogee_common::clock;
 use ogee_network::accept::next_connection;
 use ogee_network::net::{Address, ClientProof, ServerTls, TlsError};
 use ogee_network::unix_socket::{BoundSocket, SocketError};
 use ogee_snapclone::service::ListenAddr;
-use parking_lot::Mutex;
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinSet};
 use tower::ServiceExt;
 
 /// Bytes of the head of a request to snapclone's API: a path of `PATH_BYTES_MAX` bytes,
 /// percent-encoded, and a token.
 const API_HEAD_BYTES_MAX: usize = 32 << 10;
-/// Connections that one listener of snapclone's API serves at once; more wait in the kernel's
-/// queue.
-const API_CONNECTIONS_MAX: usize = 256;
-/// At that limit, a connection that has had no request for this long gives way to a new one.
-const API_IDLE_GRACE: Duration = Duration::from_secs(1);
 /// Timeout for receiving the head of an API request.
 const API_HEAD_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a stopping snapclone waits for API requests in flight.
@@ -99,66 +93,20 @@ impl HttpListener {
     }
 
     async fn accept_until_stopped(self, router: Router, mut stop: watch::Receiver<bool>) {
-        let mut connections = Connections::default();
+        let mut connections = Connections::new();
         loop {
-            let next = async {
-                let accepted = next_connection("REST API", || self.0.accept()).await;
-                connections.make_room().await;
-                accepted
-            };
-            let accepted = tokio::select! {
+            tokio::select! {
                 () = stopped(&mut stop) => break,
-                next = next => next,
-            };
-            connections.spawn(|idle| accepted.serve(router.clone(), stop.clone(), idle));
+                accepted = next_connection("REST API", || self.0.accept()) => {
+                    connections.push(origin(accepted.peer()), accepted);
+                }
+                () = connections.changed() => {}
+            }
+            connections.admit(|accepted, idle| accepted.serve(router.clone(), stop.clone(), idle));
         }
         drop(self);
-        let ended = async { while connections.tasks.join_next().await.is_some() {} };
-        if tokio::time::timeout(API_SHUTDOWN_TIMEOUT, ended).await.is_err() {
+        if tokio::time::timeout(API_SHUTDOWN_TIMEOUT, connections.drain()).await.is_err() {
             tracing::warn!(target: "controlpath", "aborting requests that did not finish in time");
-        }
-    }
-}
-
-/// Since when a connection has had no request. `None` while the router handles one.
-type IdleSince = Arc<Mutex<Option<Instant>>>;
-
-/// The open connections of a listener.
-#[derive(Default)]
-struct Connections {
-    tasks: JoinSet<()>,
-    idle: Vec<(AbortHandle, IdleSince)>,
-}
-
-impl Connections {
-    fn spawn<F>(&mut self, serve: impl FnOnce(IdleSince) -> F)
-    where
-        F: Future<Output = ()> + Send + 'static,
-    {
-        let since = Arc::new(Mutex::new(Some(clock::now())));
-        self.idle.push((self.tasks.spawn(serve(since.clone())), since));
-    }
-
-    /// Waits until one more connection fits. At the limit, closes the one that was idle longest.
-    async fn make_room(&mut self) {
-        loop {
-            while self.tasks.try_join_next().is_some() {}
-            self.idle.retain(|(task, _)| !task.is_finished());
-            if self.tasks.len() < API_CONNECTIONS_MAX {
-                return;
-            }
-            self.close_idlest();
-            // After a timeout, look again: a connection may have become idle.
-            let _ = tokio::time::timeout(API_IDLE_GRACE, self.tasks.join_next()).await;
-        }
-    }
-
-    fn close_idlest(&self) {
-        let idle = self.idle.iter().filter_map(|(task, since)| since.lock().map(|at| (task, at)));
-        if let Some((task, since)) = idle.min_by_key(|(_, since)| *since)
-            && since.elapsed() >= API_IDLE_GRACE
-        {
-            task.abort();
         }
     }
 }
@@ -169,11 +117,15 @@ enum Accepted {
 }
 
 impl Accepted {
-    async fn serve(self, router: Router, stop: watch::Receiver<bool>, idle: IdleSince) {
-        let from = match &self {
+    fn peer(&self) -> Option<SocketAddr> {
+        match self {
             Self::Tcp(stream, _) => stream.peer_addr().ok(),
             Self::Unix(_) => None,
-        };
+        }
+    }
+
+    async fn serve(self, router: Router, stop: watch::Receiver<bool>, idle: IdleSince) {
+        let from = self.peer();
         let (stream, tls) = match self {
             Self::Unix(stream) => return talk(stream, from, router, stop, idle).await,
             Self::Tcp(stream, None) => return talk(stream, from, router, stop, idle).await,
@@ -210,7 +162,7 @@ async fn stopped(stop: &mut watch::Receiver<bool>) {
 
 async fn talk<IO: AsyncRead + AsyncWrite + Unpin>(
     io: IO,
-    from: Option<std::net::SocketAddr>,
+    from: Option<SocketAddr>,
     router: Router,
     mut stop: watch::Receiver<bool>,
     idle: IdleSince,
@@ -248,6 +200,7 @@ async fn talk<IO: AsyncRead + AsyncWrite + Unpin>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connections::{IDLE_GRACE, SERVED_MAX};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test(start_paused = true)]
@@ -255,19 +208,23 @@ mod tests {
         let slow = || tokio::time::sleep(API_HEAD_TIMEOUT);
         let router: Router = Router::new().route("/slow", axum::routing::get(slow));
         let stop = watch::Sender::new(false);
-        let mut connections = Connections::default();
+        let serve = |server, idle| talk(server, None, router.clone(), stop.subscribe(), idle);
+        let mut connections = Connections::new();
         let mut clients = vec![];
-        for _ in 0..API_CONNECTIONS_MAX {
+        for _ in 0..=SERVED_MAX {
             let (client, server) = tokio::io::duplex(1024);
-            connections.spawn(|idle| talk(server, None, router.clone(), stop.subscribe(), idle));
+            connections.push(origin(None), server);
             clients.push(client);
         }
+        connections.admit(serve);
         clients[0].write_all(b"GET /slow HTTP/1.1\r\n\r\n").await.unwrap();
         clients[1].write_all(b"GET /missing HTTP/1.1\r\n\r\n").await.unwrap();
 
         let began = clock::now();
-        connections.make_room().await;
-        assert!((API_IDLE_GRACE..API_HEAD_TIMEOUT).contains(&began.elapsed()));
+        connections.changed().await;
+        connections.admit(serve);
+        tokio::time::sleep(IDLE_GRACE).await;
+        assert!(began.elapsed() < API_HEAD_TIMEOUT);
         assert!(clients[1].write_all(b"G").await.is_err(), "the first idle one is closed");
         assert!(clients[2].write_all(b"G").await.is_ok(), "the others stay");
         let mut status = [0; 12];

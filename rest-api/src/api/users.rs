@@ -14,7 +14,7 @@ use axum::Extension;
 use axum::http::{Extensions, HeaderMap, StatusCode};
 use ogee_proto::access::Role;
 use serde::{Deserialize, Serialize};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use tower_sessions::cookie::time;
 use tower_sessions::{Expiry, MemoryStore, Session, SessionManagerLayer};
 use utoipa::ToSchema;
@@ -69,12 +69,9 @@ fn session_failed(error: tower_sessions::session::Error) -> Problem {
     Problem::new(ProblemKind::Internal, format!("store the session: {error}"))
 }
 
-/// The address by which attempts are counted. One IPv6 client usually has a whole /64.
+/// The address by which attempts are counted.
 pub(super) fn origin_of(extensions: &Extensions) -> IpAddr {
-    match extensions.get::<SocketAddr>().map(|from| from.ip().to_canonical()) {
-        Some(IpAddr::V6(ip)) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
-        other => other.unwrap_or(Ipv6Addr::UNSPECIFIED.into()),
-    }
+    crate::connections::origin(extensions.get::<SocketAddr>().copied())
 }
 
 /// A name and its password, or the code of a sign-in link and a new password.
