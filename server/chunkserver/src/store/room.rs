@@ -13,6 +13,7 @@
 use super::copyset_store::CopysetStore;
 use super::pages::PageSet;
 use super::process::SpaceState;
+use super::write::partial_pages;
 use bytes::Bytes;
 use ogee_common::checksum::PAGE;
 use ogee_proto::data::Command;
@@ -47,6 +48,7 @@ pub(super) struct FollowerRoom {
 fn blocks_of(command: &Command) -> u64 {
     (match command {
         Command::Write(header, _) => header.crcs.len(),
+        Command::Zero(header) => partial_pages(&header.at).count(),
         Command::CopyUp(_, data) => data.len().div_ceil(PAGE),
         Command::Flatten(header) => PageSet::decode(&header.pages).iter().count(),
         _ => 0,

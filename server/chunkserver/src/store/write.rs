@@ -85,6 +85,13 @@ pub(crate) fn pages_of(at: &LayerHeader) -> Range<u32> {
     at.offset / PAGE_BYTES..(at.offset + at.len).div_ceil(PAGE_BYTES)
 }
 
+/// The first and the last page of a range, as far as the range covers only a part of them.
+pub(crate) fn partial_pages(at: &LayerHeader) -> impl Iterator<Item = u32> + use<> {
+    let [first, last] = [at.offset, at.offset + at.len]
+        .map(|edge| (!edge.is_multiple_of(PAGE_BYTES)).then_some(edge / PAGE_BYTES));
+    first.into_iter().chain(last.filter(|_| last != first))
+}
+
 pub(crate) fn rows_touched(at: &LayerHeader) -> impl Iterator<Item = u8> + use<> {
     let pages = pages_of(at);
     row_of(pages.start).0..=row_of(pages.end - 1).0
@@ -414,19 +421,37 @@ impl CopysetStore {
         })
     }
 
-    /// Whether a Zero would take more space, because it covers only a part of a cold page. That
-    /// page then needs a block of its own. This may block like [`CopysetStore::needs_space`].
+    /// Whether a Zero would take more space, because it covers only a part of a page that is cold,
+    /// or that an older version or a parent holds. The rest of that page then needs a block of its
+    /// own. This may block like [`CopysetStore::needs_space`].
     #[must_use]
     pub fn zero_needs_space(&self, at: &LayerHeader) -> bool {
-        let cold_index = self.cold_mark().cold_index;
-        let is_cold = |edge: u32| {
-            let (row, page) = row_of(edge / PAGE_BYTES);
-            self.readable_row(Self::target(at).row(row)).is_some_and(|row| {
-                row.mapped().contains(page) && row.write_index(page) <= Some(cold_index)
-            })
-        };
-        let edges = [at.offset, at.offset + at.len].into_iter();
-        cold_index > 0 && edges.filter(|edge| !edge.is_multiple_of(PAGE_BYTES)).any(is_cold)
+        partial_pages(at).any(|page| self.partial_zero_needs_space(at, page))
+    }
+
+    fn partial_zero_needs_space(&self, at: &LayerHeader, page: u32) -> bool {
+        /// The search blocks the event loop, and a chunk may have thousands of versions. After this
+        /// many rows, assume that an older one holds data.
+        const ROWS_SEARCHED_MAX: usize = 32;
+        let (row, page) = row_of(page);
+        let view = self.write_view(at);
+        let sources = self.state().sources(&view);
+        let rows = sources.iter().filter_map(|key| Some((*key, self.readable_row(key.row(row))?)));
+        for (searched, (version, row)) in rows.enumerate() {
+            if searched == ROWS_SEARCHED_MAX {
+                return true;
+            }
+            if row.held().contains(page) {
+                if version != Self::target(at) {
+                    return row.data().contains(page);
+                }
+                let cold_index = self.cold_mark().cold_index;
+                return cold_index > 0
+                    && row.mapped().contains(page)
+                    && row.write_index(page) <= Some(cold_index);
+            }
+        }
+        false
     }
 
     /// Whether a write must wait until versions of its chunk are merged. The limit exists because a

@@ -220,6 +220,40 @@ fn a_full_disk_takes_only_overwrites() {
 }
 
 #[test]
+fn a_discard_needs_space_exactly_if_it_takes_a_block() {
+    run(async {
+        let mut replica = Replica::new(tiny()).await;
+        replica.apply(&open()).await;
+        replica.apply(&write(1, 0, vec![7; 8 * 4096])).await;
+        replica.apply(&zero(1, 4096, 4096)).await;
+        replica.apply(&zero(2, 2 * 4096, 4096)).await;
+        for (offset, len, needs_space, case) in [
+            (512, 512, true, "a part of a page that only a snapshot holds"),
+            (1024, 512, false, "the same page, which now has its own block"),
+            (4096 + 512, 512, false, "the snapshot has zeros there"),
+            (2 * 4096 + 512, 512, false, "a newer snapshot hides the data"),
+            (3 * 4096, 4096, false, "a whole page"),
+            (3 * 4096, 4096 + 512, true, "the end of a range"),
+            (5 * 4096 + 512, 2 * 4096 - 512, true, "the start of a range"),
+            (9 * 4096 + 512, 512, false, "no version holds the page"),
+        ] {
+            // The restart empties the cache, so that the rows must be read.
+            replica.checkpoint().await;
+            replica.kill().await;
+            let before = replica.allocated();
+            let predicted = replica.store().zero_needs_space(&at(3, offset, len));
+            replica.apply(&zero(3, offset, len)).await;
+            replica.checkpoint().await;
+            assert_eq!(
+                (predicted, replica.allocated() > before),
+                (needs_space, needs_space),
+                "{case}"
+            );
+        }
+    });
+}
+
+#[test]
 fn a_full_follower_refuses_new_data_unless_its_copyset_needs_it() {
     use ogee_chunkserver::store::FullDiskRole::{Fitting, Needed, Spared};
     use ogee_raft::api::RoomCheck as _;
@@ -238,6 +272,11 @@ fn a_full_follower_refuses_new_data_unless_its_copyset_needs_it() {
             store.set_full_disk_role(role);
             assert!(takes(write(1, 0, vec![8; 4096]), false) && takes(zero(1, 0, 4096), false));
             assert_eq!(takes(write(1, 4096, vec![8; 4096]), false), role == Needed);
+            assert_eq!(
+                takes(zero(2, 0, 512), false),
+                role == Needed,
+                "it copies a snapshot's page"
+            );
             assert!(takes(write(1, 4096, vec![8; 4096]), true), "the leader needs no MDS to ask");
             assert_eq!(store.takes_snapshot(), role != Spared);
         }
