@@ -250,6 +250,7 @@ pub(crate) async fn run(context: &Context, args: SetupArgs) -> Result<()> {
             context.out.note(&format!("{} is mounted at {}", device.display(), at.display()));
         }
     }
+    report.warnings.iter().for_each(|warning| context.out.warn(warning));
     for unit in &report.failed {
         context.out.warn(&format!("another disk did not start; see: journalctl -n 5 -u {unit}"));
     }

@@ -300,6 +300,9 @@ impl<'a> HostDisks<'a> {
         }
         let added = AddedDisk { taken_ports, preferred, drive_names };
         let report = crate::set_up_with(options, disks, Some(added)).await?;
+        for warning in &report.warnings {
+            (self.say)(&format!("warning: {warning}"));
+        }
         let missing = || fail::failure("the configuration file of the new disk has disappeared");
         report.disks.iter().map(|at| self.local_disk_at(at)?.ok_or_else(missing)).collect()
     }

@@ -116,6 +116,8 @@ pub struct SetupReport {
     pub token: Option<String>,
     /// The units that read their new settings only at a restart.
     pub restarts: Vec<String>,
+    /// What the user should know about the disks that were named.
+    pub warnings: Vec<String>,
 }
 
 /// The block device whose file system is mounted at `at`, below the system's `root` folder.
@@ -271,7 +273,10 @@ async fn set_up_with(
     if args.start {
         failed = units::start(&units, &restarts, &bystanders, systemctl)?;
     }
+    let warnings =
+        mount_points.iter().filter_map(|at| new_disk::system_drive_warning(args.root, at));
     Ok(SetupReport {
+        warnings: warnings.collect(),
         restarts,
         written,
         disks: mount_points.clone(),

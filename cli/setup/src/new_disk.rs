@@ -10,7 +10,7 @@ use crate::fstab::{self, Fstab};
 use crate::partitions::{self, PartitionPlan, PartitionTable};
 use crate::plan::HostFiles;
 use crate::{CONFIG_DIR, Result, cluster, is_mount_point, within};
-use ogee_chunkserver::daemon::drives_of;
+use ogee_chunkserver::daemon::{drives_of, locate};
 use ogee_cli_support::fail::{self, ErrorContext, OnFile};
 use ogee_proto::mds::{Chunkserver, ChunkserverState, Drive};
 use std::path::{Path, PathBuf};
@@ -244,6 +244,22 @@ pub(crate) fn mount_points(
     let mut free = preferred.iter().cloned().chain(numbered).filter(is_free);
     let choose = |disk: &NewDisk| disk.mount_point().map(Path::to_owned).or_else(|| free.next());
     Ok(disks.iter().filter_map(choose).collect())
+}
+
+/// Returns a warning if the file system that is mounted at `at` shares a drive with the root file
+/// system. That is allowed, because a small host may have no other drive.
+pub(crate) fn system_drive_warning(root: &Path, at: &Path) -> Option<String> {
+    let resolved = at.canonicalize().unwrap_or_else(|_| at.to_owned());
+    let [own, system] = [resolved.as_path(), Path::new("/")].map(|dir| locate(root, dir));
+    let is_of_system = |drive: &Drive| system.drives.iter().any(|it| it.device == drive.device);
+    // For a bind mount of a folder, `locate` returns the mount point of its whole file system.
+    (own.mount_point == "/" || own.drives.iter().any(is_of_system)).then(|| {
+        format!(
+            "{} is on the system disk, so guests will compete with the system and the MDS for that \
+             drive, and its failure will stop the whole host; use a separate drive if you can",
+            at.display()
+        )
+    })
 }
 
 /// A line for a file system that no longer exists could keep the host from booting.
@@ -481,5 +497,28 @@ mod tests {
             let found = may_be_on(&dead(mounted), host, &[drive("/dev/sdc", serial)], visibility);
             assert_eq!(found, expected, "{mounted} {host} {serial} {visibility:?}");
         }
+    }
+
+    #[test]
+    fn a_folder_or_a_partition_of_the_system_disk_gets_a_warning() {
+        let root = tempfile::tempdir().expect("a folder");
+        let root = root.path();
+        for folder in ["proc/self", "sys/dev/block"] {
+            std::fs::create_dir_all(root.join(folder)).expect("created");
+        }
+        for (number, partition) in [("8:1", "sda/sda1"), ("8:2", "sda/sda2"), ("8:17", "sdb/sdb1")]
+        {
+            let folder = root.join("sys/block").join(partition);
+            std::fs::create_dir_all(folder.join("partition")).expect("created");
+            let link = root.join("sys/dev/block").join(number);
+            std::os::unix::fs::symlink(folder, link).expect("linked");
+        }
+        let mounts = "1 0 8:1 / / rw - ext4 /dev/sda1 rw\n\
+                      2 1 8:1 /var/data /srv/folder rw - ext4 /dev/sda1 rw\n\
+                      3 1 8:2 / /srv/partition rw - ext4 /dev/sda2 rw\n\
+                      4 1 8:17 / /srv/drive rw - ext4 /dev/sdb1 rw\n";
+        std::fs::write(root.join("proc/self/mountinfo"), mounts).expect("written");
+        let warns = |at| system_drive_warning(root, Path::new(at)).is_some();
+        assert_eq!(["/srv/folder", "/srv/partition", "/srv/drive"].map(warns), [true, true, false]);
     }
 }

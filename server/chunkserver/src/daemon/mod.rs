@@ -30,7 +30,7 @@ mod replicas;
 mod run;
 
 pub use config::{ChunkserverConfig, LARGE_WRITE_KIB};
-pub use disk::hardware::drives_of;
+pub use disk::hardware::{drives_of, locate};
 pub use disk::identity::StartOptions;
 pub(crate) use disk::superblock::superblock_fuzz;
 pub use disk::used::{DiskPlacement, UsedDisk};

@@ -32,7 +32,7 @@ fn trimmed(bytes: &[u8]) -> Option<String> {
 
 /// Finds the mount and the drives of `data_dir`, which must be a canonical path. `root` is the
 /// folder that contains `proc` and `sys`.
-pub(super) fn locate(root: &Path, data_dir: &Path) -> DiskLocation {
+pub fn locate(root: &Path, data_dir: &Path) -> DiskLocation {
     let groups = read_text(&root.join("proc/self/cgroup")).unwrap_or_default();
     let mut units = groups.split(['/', '\n']).filter_map(|part| part.strip_suffix(".service"));
     let mut location = DiskLocation {
