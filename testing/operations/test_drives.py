@@ -255,7 +255,7 @@ def test_a_drive_with_several_chunkservers_is_added_drained_and_replaced_as_one(
 
     # A drive that was divided before is divided anew, and a whole drive can replace a divided one.
     Path("smart", Path(fast).name).unlink()
-    host.refuses(f"disk replace 5 {fast}", "add --wipe")
+    host.refuses(f"disk replace 5 {fast}", f"{fast} is not empty")
     assert run_with_interruptions(host, f"disk replace 5 {fast} --wipe --chunkservers 2") > 8
     assert set(host.disks()) == {7, 8}
     assert host.ogee(f"disk replace 7 {third}")["removed"]["chunkservers"] == [7, 8]
@@ -309,6 +309,25 @@ def test_one_partition_is_replaced_and_a_copied_table_makes_no_shared_drive(new_
     host.wait_for_recovery()
     one.systemctl("stop")
     assert host.checksum("data") == content
+
+
+def test_a_refusal_to_erase_a_divided_drive_names_the_drive_and_all_its_chunkservers(new_drive):
+    first, fast = new_drive(), new_drive()
+    host, = cluster([first], replicas=1, copysets=4)
+    begin_faults()
+    for place in host.ogee(f"disk replace 1 {fast} --chunkservers 2")["added"]["mount_points"]:
+        host.systemctl("stop", Path(place).name)
+        host.shell(f"umount {place}; sed -i /{Path(place).name}/d /etc/fstab")
+    for words in f"{fast} holds the data of chunkserver 2, 3, which", "declare-lost 2,3 --dry-run":
+        host.refuses(f"disk add {fast} --wipe", words)
+
+    other = DriveHost(2)
+    other.ogee(f"setup {other.ip} --disk {new_drive()} --start")
+    wait_for("its disk", lambda: other.attempt("disk show 1").returncode == 0)
+    refusal = other.attempt(f"disk add {fast} --wipe").stderr
+    assert "chunkserver 2, 3 of another cluster" in refusal, refusal
+    other.shell(refusal.split("erase it yourself: ")[1])
+    other.ogee(f"disk add {fast}")
 
 
 def test_the_only_copy_survives_the_replacement_of_a_worn_drive(new_drive):

@@ -13,6 +13,7 @@ use crate::{CONFIG_DIR, Result, cluster, is_mount_point, within};
 use ogee_chunkserver::daemon::{drives_of, locate};
 use ogee_cli_support::fail::{self, ErrorContext, OnFile};
 use ogee_proto::mds::{Chunkserver, ChunkserverState, Drive};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// The circumstances under which a disk is checked.
@@ -66,15 +67,22 @@ impl NewDisk {
             return Ok(vec![Self::Mounted(path.into())]);
         };
         device::end_inspection()?;
-        let mut disks = vec![];
-        for partition in partitions::own_partitions(&device)? {
-            disks.push(Self::check_device(partition, check).await?);
+        let mut parts = partitions::own_partitions(&device)?;
+        if parts.is_empty() {
+            parts.push(device.clone());
         }
-        if disks.is_empty() {
-            disks.push(Self::check_device(device.clone(), check).await?);
+        let mut disks = vec![];
+        let mut erased: Vec<(BlockDevice, Vec<Content>)> = vec![];
+        for part in parts {
+            let (disk, contents) = Self::inspect(part.clone(), check)?;
+            erased.extend(disk.mount_point().is_none().then_some((part, contents)));
+            disks.push(disk);
         }
         // An earlier run has begun to use the drive, so its layout stays.
-        if disks.iter().any(|disk| disk.mount_point().is_some()) {
+        if erased.len() < disks.len() {
+            for part in &erased {
+                require_erasable(&part.0, std::slice::from_ref(part), check).await?;
+            }
             if check.chunkservers.is_some_and(|wanted| usize::from(wanted) != disks.len()) {
                 return Err(fail::conflict(format!(
                     "{shown} is already laid out for --chunkservers {}; omit the option, or to \
@@ -84,6 +92,7 @@ impl NewDisk {
             }
             return Ok(disks);
         }
+        require_erasable(&device, &erased, check).await?;
         device.require_unused()?;
         Ok(match PartitionPlan::new(&device, check.chunkservers)? {
             Some(plan) => {
@@ -93,37 +102,24 @@ impl NewDisk {
         })
     }
 
-    async fn check_device(device: BlockDevice, check: DiskCheck<'_>) -> Result<Self> {
-        let shown = device.path.display();
+    /// Returns what a device is, and what it holds. If it is `Erasable`, the caller must still
+    /// check it with [`require_erasable`].
+    fn inspect(device: BlockDevice, check: DiskCheck<'_>) -> Result<(Self, Vec<Content>)> {
         let fstab = Fstab::read(check.root)?;
         let assigned = device.own_uuid()?.and_then(|uuid| fstab.mount_point_of(&uuid));
         if let Some(at) = &assigned
             && device.mount_points()?.contains(&within(check.root, at))
         {
-            return Ok(Self::Mounted(at.clone()));
+            return Ok((Self::Mounted(at.clone()), vec![]));
         }
         device.require_unused()?;
         let contents = device.contents(check.wipe)?;
         if let Some(at) = assigned.filter(|_| contents.is_empty())
             && !is_mount_point(&within(check.root, &at)).unwrap_or(false)
         {
-            return Ok(Self::Formatted(device, at));
+            return Ok((Self::Formatted(device, at), contents));
         }
-        refuse_if_needed(&device, &contents, check).await?;
-        refuse_if_in_fstab(&device, &fstab, check.replaced)?;
-        if !contents.is_empty() && !check.wipe {
-            let mut kinds = vec![];
-            for part in device.parts()? {
-                kinds.extend(part.signatures()?.into_iter().map(|signature| signature.kind));
-            }
-            kinds.dedup();
-            return Err(fail::conflict(format!(
-                "{shown} is not empty (it has {}); to erase everything on it, add --wipe",
-                kinds.join(", ")
-            )));
-        }
-        run_tool("mkfs.ext4 -V", &[]).map_err(|error| error.followed_by("install e2fsprogs"))?;
-        Ok(Self::Erasable(device))
+        Ok((Self::Erasable(device), contents))
     }
 
     /// The device that the command writes to. Only the first partition of a drive returns it.
@@ -289,43 +285,94 @@ fn refuse_if_in_fstab(device: &BlockDevice, fstab: &Fstab, except: &[PathBuf]) -
     Ok(())
 }
 
-/// Refuses a device that holds, or may hold, data that a cluster needs.
+/// Fails with `Conflict` unless `device` may be erased. `parts` are the partitions of a divided
+/// drive, or else the device itself, each with its contents.
+async fn require_erasable(
+    device: &BlockDevice,
+    parts: &[(BlockDevice, Vec<Content>)],
+    check: DiskCheck<'_>,
+) -> Result<()> {
+    let contents = Vec::from_iter(parts.iter().flat_map(|(_, contents)| contents).cloned());
+    refuse_if_needed(device, &contents, check).await?;
+    if check.has_cluster {
+        for (part, contents) in parts {
+            refuse_if_suspect(device, Visibility::of(part, contents)?, check).await?;
+        }
+    }
+    refuse_if_in_fstab(device, &Fstab::read(check.root)?, check.replaced)?;
+    if !contents.is_empty() && !check.wipe {
+        let mut kinds = vec![];
+        for part in device.parts()? {
+            kinds.extend(part.signatures()?.into_iter().map(|signature| signature.kind));
+        }
+        kinds.dedup();
+        return Err(fail::conflict(format!(
+            "{} is not empty (it has {}); to erase everything on it, add --wipe",
+            device.path.display(),
+            kinds.join(", ")
+        )));
+    }
+    run_tool("mkfs.ext4 -V", &[]).map(drop).map_err(|error| error.followed_by("install e2fsprogs"))
+}
+
+/// Refuses a device that holds the data of chunkservers, unless their cluster no longer needs it.
 async fn refuse_if_needed(
     device: &BlockDevice,
     contents: &[Content],
     check: DiskCheck<'_>,
 ) -> Result<()> {
-    let shown = device.path.display();
-    let by_hand = advice_to_erase(device);
-    for content in contents {
-        let Content::Chunkserver { id, cluster } = *content else { continue };
-        let holds = format!("{shown} holds the data of chunkserver {id}");
-        let asked = async {
-            let client = cluster::connect(check.root)?;
-            let own = client.mds().cluster_status().await.context("ask the MDS")?.cluster;
+    let held = BTreeSet::from_iter(contents.iter().filter_map(|content| match *content {
+        Content::Chunkserver { id, cluster } => Some((id, cluster)),
+        _ => None,
+    }));
+    if held.is_empty() {
+        return Ok(());
+    }
+    let asked = async {
+        let client = cluster::connect(check.root)?;
+        let own = client.mds().cluster_status().await.context("ask the MDS")?.cluster;
+        let (mut needed, mut objections, mut foreign) = (vec![], vec![], vec![]);
+        for &(id, cluster) in &held {
             if own != cluster[..] {
-                return Ok(None);
+                foreign.push(id.to_string());
+                continue;
             }
-            cluster::check_erase(client.mds(), id).await.map(Some)
-        };
-        let why = match asked.await {
-            Ok(Some(reply)) if reply.objection.is_empty() => continue,
-            Ok(Some(reply)) => format!(
-                ", which the cluster still needs: {}; to use it again, mount it and run: ogee setup \
-                 --disk MOUNT-POINT --start; to give its data up, see: ogee admin declare-lost \
-                 {id} --dry-run",
-                reply.objection
-            ),
-            Ok(None) => format!(" of another cluster; if that cluster no longer exists, {by_hand}"),
-            Err(error) => format!(
+            let objection = cluster::check_erase(client.mds(), id).await?.objection;
+            if !objection.is_empty() {
+                needed.push(id.to_string());
+                objections.push(objection);
+            }
+        }
+        Ok::<_, crate::CliError>((needed, objections, foreign))
+    };
+    let by_hand = advice_to_erase(device);
+    // Needed data comes first, because the other refusals advise erasing the whole device.
+    let (ids, why) = match asked.await {
+        Ok((needed, objections, _)) if !needed.is_empty() => {
+            let why = format!(
+                ", which the cluster still needs: {}; to use it again, mount each of its file \
+                 systems and run: ogee setup --disk MOUNT-POINT --start; to give its data up, see: \
+                 ogee admin declare-lost {} --dry-run",
+                objections.join(", and "),
+                needed.join(",")
+            );
+            (needed, why)
+        }
+        Ok((.., foreign)) if foreign.is_empty() => return Ok(()),
+        Ok((.., foreign)) => {
+            (foreign, format!(" of another cluster; if that cluster no longer exists, {by_hand}"))
+        }
+        Err(error) => {
+            let why = format!(
                 ", and its cluster cannot be asked whether it needs that ({}); try again when `ogee \
                  status` answers; if that cluster no longer exists, {by_hand}",
                 error.chain()
-            ),
-        };
-        return Err(fail::conflict(holds + &why));
-    }
-    if check.has_cluster { refuse_if_suspect(device, contents, check).await } else { Ok(()) }
+            );
+            (held.iter().map(|(id, _)| id.to_string()).collect(), why)
+        }
+    };
+    let (shown, ids) = (device.path.display(), ids.join(", "));
+    Err(fail::conflict(format!("{shown} holds the data of chunkserver {ids}{why}")))
 }
 
 fn advice_to_erase(device: &BlockDevice) -> String {
@@ -375,11 +422,10 @@ impl Visibility {
 /// read is refused only if the suspected chunkserver has data that no other disk can supply.
 async fn refuse_if_suspect(
     device: &BlockDevice,
-    contents: &[Content],
+    visibility: Visibility,
     check: DiskCheck<'_>,
 ) -> Result<()> {
     let drives = drives_of(&device.sysfs);
-    let visibility = Visibility::of(device, contents)?;
     if visibility == Visibility::Clear && drives.iter().all(|drive| drive.serial.is_empty()) {
         return Ok(());
     }
