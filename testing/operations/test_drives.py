@@ -311,6 +311,22 @@ def test_one_partition_is_replaced_and_a_copied_table_makes_no_shared_drive(new_
     assert host.checksum("data") == content
 
 
+def test_an_unmounted_drive_is_told_from_a_copy_of_its_table(new_drive):
+    first, original, copy = new_drive(), new_drive(), new_drive()
+    host, = cluster([first], replicas=1)
+    begin_faults()
+    host.shell(f"""printf ',900M\\n,900M\\n' | sfdisk --quiet --label gpt {original}
+        sfdisk --dump {original} | sfdisk --quiet {copy}
+        partx --update {original}; partx --update {copy}""")
+    host.ogee(f"disk add {original}p1 --pool spare")
+    host.systemctl("stop", "disk2")
+    host.shell("umount /srv/disk2")
+    for partition in f"{copy}p1", f"{original}p2":
+        host.ogee(f"disk add {partition} --pool spare")
+    drives = {id: disk["drive"] for id, disk in host.disks().items()}
+    assert drives[2] == drives[4] != drives[3], drives
+
+
 def test_a_refusal_to_erase_a_divided_drive_names_the_drive_and_all_its_chunkservers(new_drive):
     first, fast = new_drive(), new_drive()
     host, = cluster([first], replicas=1, copysets=4)

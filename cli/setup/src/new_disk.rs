@@ -182,21 +182,27 @@ impl NewDisk {
 /// Returns the name of each disk's drive, if other chunkservers may share that drive.
 ///
 /// The name is the id of the partition table. Admins often copy a table from one drive to the next,
-/// so a number is appended if another drive of this host already has that name.
+/// so a number is appended if another drive of this host already has that name. A chunkserver that
+/// is not mounted counts as being on another drive, unless its file system is found on this one.
 pub(crate) fn drive_names(
     root: &Path,
     disks: &[NewDisk],
     files: &HostFiles,
 ) -> Result<Vec<Option<String>>> {
-    let mut named: Vec<(PathBuf, String)> = vec![];
+    // Each name that is in use, with its drive if that is known.
+    let mut named: Vec<(Option<PathBuf>, String)> = vec![];
     for config in files.chunkserver_configs()?.into_values() {
-        let at = config.data_dir.parent().map(|at| within(root, at));
-        // This reads only the table of mounts and sysfs, because that drive may hang.
-        let drive = at.and_then(|at| partitions::drive_below(&BlockDevice::mounted_at(&at)?));
-        named.extend(drive.zip(config.drive));
+        let (Some(at), Some(name)) = (config.data_dir.parent(), config.drive) else { continue };
+        // Never read that chunkserver's drive, because it may hang.
+        let drive = match BlockDevice::mounted_at(&within(root, at)) {
+            Some(device) => partitions::drive_below(&device),
+            None => drive_of_unmounted(root, at, disks)?,
+        };
+        named.push((drive, name));
     }
     let name_of = |disk: &NewDisk| {
         let PartitionTable { id, drive } = disk.table(root)?;
+        let drive = Some(drive);
         let numbered = (2..).map(|number| format!("{id}-{number}"));
         let mut candidates = std::iter::once(id.clone()).chain(numbered);
         let own = named.iter().find(|(other, name)| *other == drive && name.starts_with(&id));
@@ -208,6 +214,22 @@ pub(crate) fn drive_names(
         Some(name)
     };
     Ok(disks.iter().map(name_of).collect())
+}
+
+/// Searches the drives of `disks` for the file system whose UUID fstab gives for the mount point
+/// `at`. Unlike the ids of partitions, that UUID is not copied with a partition table.
+fn drive_of_unmounted(root: &Path, at: &Path, disks: &[NewDisk]) -> Result<Option<PathBuf>> {
+    let fstab = Fstab::read(root)?;
+    for table in disks.iter().filter_map(|disk| disk.table(root)) {
+        let Some(drive) = BlockDevice::at(&table.drive)? else { continue };
+        for part in drive.parts()? {
+            let mut uuids = part.signatures()?.into_iter().filter_map(|signature| signature.uuid);
+            if uuids.any(|uuid| fstab.mount_point_of(&uuid).as_deref() == Some(at)) {
+                return Ok(Some(table.drive));
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the mount point of each disk. A new device gets one of `preferred` if that is free, and
