@@ -9,8 +9,12 @@ use axum::Extension;
 use axum::http::StatusCode;
 use ogee_proto::mds::{self as m, notify_endpoint::Kind};
 use ogee_snapclone::{RepoErrorKind, RepoLocation};
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use std::io;
+use std::path::Path;
 use utoipa::ToSchema;
 
 /// An encrypted repository, which is created if it does not exist.
@@ -55,6 +59,22 @@ impl NewRepository {
         let fields = json!({"url": url, "endpoint": endpoint, "region": region, "key": key, "s3_keys": s3_keys});
         Ok(serde_json::from_value(fields).expect("these are the fields of a location"))
     }
+
+    /// The console's unit may write only to its own folder. Root also gives the repository the
+    /// owner and group that the daemons need.
+    fn inaccessible_folder(&self, why: &str) -> Problem {
+        let Self { name, url, .. } = self;
+        Problem::invalid(format!(
+            "this service may not write to {url} ({why}); instead, run as root on a storage host: \
+             ogee repo add {name} '{url}' --save {name}.toml"
+        ))
+    }
+}
+
+/// Fails unless this process may create files in `folder`, or in its nearest parent that exists.
+fn check_creatable(folder: &Path) -> io::Result<()> {
+    let mut answers = folder.ancestors().map(|dir| access(dir, Access::WRITE_OK));
+    Ok(answers.find(|answer| *answer != Err(Errno::NOENT)).unwrap_or(Ok(()))?)
 }
 
 /// What a restore needs once this cluster is lost.
@@ -87,8 +107,18 @@ pub(super) async fn add_repository(
         Err(error) if error.kind == RepoErrorKind::NoStorage && location.folder().is_none() => {
             (None, true)
         }
+        Err(error) if error.kind == RepoErrorKind::Denied && location.folder().is_some() => {
+            return Err(new.inaccessible_folder(&ogee_snapclone::service::chain(&error)));
+        }
         Err(error) => return Err(unusable(error)),
     };
+    if let Some(folder) = location.folder().filter(|_| found.is_none()) {
+        let folder = folder.to_owned();
+        let checked = tokio::task::spawn_blocking(move || check_creatable(&folder)).await;
+        checked
+            .expect("it is never aborted")
+            .map_err(|e| new.inaccessible_folder(&e.to_string()))?;
+    }
     let mut added =
         AddedRepository { recovery_file: location.recovery_file(&new.name), warning: None };
     if new.dry_run {

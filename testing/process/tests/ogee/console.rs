@@ -6,6 +6,7 @@ use ogee_testkit::cluster::Cluster;
 use ogee_testkit::http::Response;
 use ogee_testkit::ports::Port;
 use ogee_testkit::process::Process;
+use serde_json::json;
 use std::os::unix::fs::PermissionsExt;
 
 /// A running console with tokens for the admins `ann` and `bob`.
@@ -63,5 +64,24 @@ fn a_revoked_name_reaches_no_route_even_while_the_mds_is_down() {
     }
     drop(console);
     cluster.revive().expect("restarted");
+    cluster.shut_down().expect("a clean shutdown");
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_folder_that_the_console_cannot_write_is_refused_at_once_with_the_command_to_use() {
+    let cluster = Cluster::start("console-folder", 1, 1).expect("a cluster");
+    let console = Console::start(&cluster);
+    let check = |url: &str| {
+        let body = json!({"name": "nas", "url": url, "key": "7".repeat(64), "dry_run": true});
+        console.send("ann", "POST", "/v1/repositories", &body.to_string())
+    };
+    assert_eq!(check(&cluster.repo_url()).status, 200);
+    // Not even root may write there.
+    let refusal = check("file:///proc/sys/backups");
+    let advice = "ogee repo add nas 'file:///proc/sys/backups' --save nas.toml";
+    assert!(refusal.status == 400 && refusal.body.contains(advice), "{refusal:?}");
+    cluster.answer(&["repo", "add", "nas", &cluster.repo_url(), "--save", "nas.toml"]);
+    drop(console);
     cluster.shut_down().expect("a clean shutdown");
 }
