@@ -31,7 +31,7 @@ pub(crate) fn mds_config(daemon: &DevDaemon<'_>) -> Result<String, toml::ser::Er
         (1u32..).zip(mds).map(|(id, addr)| PeerConfig { id, addr: (*addr).into() }).collect();
     let config = MdsConfig {
         node: number,
-        cluster: "dev".to_owned(),
+        cluster: ogee_mds::DEV_CLUSTER_NAME.to_owned(),
         data_dir: data.to_owned(),
         listen: listen.into(),
         bootstrap: true,

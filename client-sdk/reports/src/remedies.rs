@@ -7,8 +7,26 @@ const PAGE: &str = include_str!("../../../docs/guide/problems.md");
 
 /// The first paragraph of the kind's section, on one line. Commands are in backticks. Empty for a
 /// kind that only a newer MDS knows.
-pub fn remedy(kind: ProblemKind) -> String {
-    let section = PAGE.split_once(&format!("\n### {kind}\n\n")).map_or("", |(_, rest)| rest);
+///
+/// A development cluster has no hosts or systemd units, so its stopped daemons and lost data
+/// folders have a remedy of their own.
+pub fn remedy(kind: ProblemKind, is_development: bool) -> String {
+    use ProblemKind::*;
+    let needs_restart = matches!(
+        kind,
+        OnlyCopyDown
+            | CopysetsStopped
+            | ChunkserverSilent
+            | ChunkserverFailed
+            | DiskMissing
+            | MdsAtRisk
+            | MdsNodeSilent
+    );
+    let heading = match is_development && needs_restart {
+        true => "## On a development cluster".to_owned(),
+        false => format!("### {kind}"),
+    };
+    let section = PAGE.split_once(&format!("\n{heading}\n\n")).map_or("", |(_, rest)| rest);
     section.lines().take_while(|line| !line.is_empty()).collect::<Vec<_>>().join(" ")
 }
 
@@ -111,8 +129,10 @@ mod tests {
 
     #[test]
     fn every_kind_has_a_section_that_begins_with_a_remedy() {
-        let lacks =
-            |kind: &&ProblemKind| remedy(**kind).is_empty() || remedy(**kind).contains("](");
+        let lacks = |kind: &&ProblemKind| {
+            let remedies = [false, true].map(|is_development| remedy(**kind, is_development));
+            remedies.iter().any(|text| text.is_empty() || text.contains("]("))
+        };
         let lacking: Vec<_> = ProblemKind::ALL.iter().filter(lacks).collect();
         assert!(lacking.is_empty(), "{lacking:?} need a first paragraph without links");
         for heading in PAGE.lines().filter_map(|line| line.strip_prefix("### ")) {

@@ -156,7 +156,7 @@ impl StatusView {
                 guests: remedies::effect_on_guests(p.kind(), p.severity()),
                 volume_ids: p.volumes.clone(),
                 text: p.text.clone(),
-                remedy: remedies::remedy(p.kind()),
+                remedy: remedies::remedy(p.kind(), status.is_development),
                 guide: remedies::guide(p.kind()),
                 unreadable: p.unreadable.iter().map(Into::into).collect(),
             };

@@ -73,3 +73,6 @@ pub use error::{MdsError, MdsErrorStage};
 pub use ogee_mds_planners::recovery::metadata::MAY_READ_ZEROS;
 pub use recovery::probe::first_alive;
 pub use run::run;
+
+/// The name that `ogee dev up` gives a cluster. Status then advises the `ogee dev` commands.
+pub const DEV_CLUSTER_NAME: &str = "dev";

@@ -530,6 +530,7 @@ impl ClusterHealth {
                 .map(|life| life.left().as_secs())
                 .min(),
             mirrors: self.mirror_views.inventory().summaries.clone(),
+            is_development: self.core.nodes.own.cluster == crate::DEV_CLUSTER_NAME,
             mds: nodes,
             mds_may_fail,
             applied: self.core.log.applied(),

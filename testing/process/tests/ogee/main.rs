@@ -22,6 +22,7 @@ mod repos;
 mod rest;
 mod s3_roles;
 mod site;
+mod status;
 mod support;
 mod tasks;
 mod tls;
