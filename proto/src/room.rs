@@ -77,13 +77,15 @@ impl DiskShare<'_> {
 }
 
 fn shares<'a>(disks: impl Iterator<Item = &'a Chunkserver>) -> Vec<DiskShare<'a>> {
-    let disks: Vec<_> = disks.filter(|disk| disk.is_in_service()).collect();
+    // A chunkserver that is down keeps its part while it has replicas, because they will catch up.
+    let disks: Vec<_> = disks.filter(|disk| disk.is_in_service() || disk.copysets > 0).collect();
     let mut sharers = BTreeMap::<u64, u64>::new();
     for disk in disks.iter().filter(|disk| disk.file_system_id != 0) {
         *sharers.entry(disk.file_system_id).or_default() += 1;
     }
     let sharers_of = |disk: &Chunkserver| sharers.get(&disk.file_system_id).copied().unwrap_or(1);
-    disks.into_iter().map(|disk| DiskShare { disk, sharers: sharers_of(disk) }).collect()
+    let in_service = disks.into_iter().filter(|disk| disk.is_in_service());
+    in_service.map(|disk| DiskShare { disk, sharers: sharers_of(disk) }).collect()
 }
 
 impl Pool {
@@ -184,6 +186,19 @@ mod tests {
         assert_eq!(alone, [200, 600]);
         let all = Capacity::of_cluster(&pools, &disks);
         assert_eq!((all.available_bytes, all.raw_capacity_bytes), (150 + 150, 1000));
+    }
+
+    #[test]
+    fn a_dead_chunkserver_keeps_its_part_of_a_file_system_until_it_has_no_replicas() {
+        let mut disks = zones(&[610; 3]);
+        for disk in &mut disks {
+            (disk.file_system_id, disk.copysets) = (7, 16);
+        }
+        assert_eq!(available(3, &disks), 200);
+        disks[0].set_state(ChunkserverState::Down);
+        assert_eq!(available(3, &disks), 200);
+        disks[0].copysets = 0;
+        assert_eq!(available(2, &disks), 300);
     }
 
     #[test]

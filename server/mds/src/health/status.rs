@@ -460,7 +460,7 @@ impl ClusterHealth {
         Ok(status)
     }
 
-    /// The pools and the disks in service, with only the fields that [`Capacity`] needs.
+    /// The pools and the disks that have reported, with only the fields that [`Capacity`] needs.
     pub(crate) fn pools_and_disks(
         &self,
         view: &ClusterView,
@@ -473,12 +473,19 @@ impl ClusterHealth {
         let mut disks = vec![];
         for (id, row) in self.core.rows::<ChunkserverRow>()? {
             let is_in_use = view.chunkservers.get(&id).is_some_and(|disk| disk.up && !disk.out);
-            let Some(vitals) = self.live.vitals(id).0.filter(|_| is_in_use) else { continue };
+            let Some(vitals) = self.live.vitals(id).0 else { continue };
             let record = self.core.row::<DiskRow>(&id)?.unwrap_or_default();
-            if (DiskFacts { record, ..Default::default() }).has_cause() {
-                continue;
-            }
+            // For the capacity, it does not matter why a disk is out of service.
+            let (state, copysets) =
+                if is_in_use && !(DiskFacts { record, ..Default::default() }).has_cause() {
+                    (mds::ChunkserverState::Up, 0)
+                } else {
+                    let hosted = self.core.read(|tx| placement::topology::hosted(tx, id))?;
+                    (mds::ChunkserverState::Down, count_of(hosted.len()))
+                };
             disks.push(mds::Chunkserver {
+                state: state.into(),
+                copysets,
                 pool: row.pool,
                 zone: row.zone,
                 capacity_bytes: vitals.capacity_bytes,
