@@ -8,6 +8,7 @@ use crate::call::convert::count_of;
 use crate::call::error::{CallError, Result};
 use crate::call::names;
 use crate::core::{Core, RequestId};
+use crate::memory::liveness::Liveness;
 use crate::placement::space::Spaces;
 use ogee_common::id::{ChunkserverId, PoolId};
 use ogee_common::rng;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 /// Manages pools.
 pub(crate) struct Pools {
     pub(crate) core: Arc<Core>,
+    pub(crate) live: Arc<Liveness>,
     pub(crate) views: Arc<Views>,
     pub(crate) spaces: Arc<Spaces>,
     /// Copysets that one chunkserver may hold.
@@ -185,11 +187,15 @@ impl Pools {
                     own.filter(|(_, c)| c.replicas.len() != row.replicas as usize).count();
                 let compression = tx.get::<CompressionRow>(&id)?.filter(|row| row.is_on);
                 let data = self.spaces.data_on(servers.iter().map(|(id, _)| *id));
+                // The last report of a dead disk would show the pass as running forever.
+                let is_up = |id: &ChunkserverId| self.live.health(*id) == mds::ChunkserverState::Up;
+                let up = Vec::from_iter(servers.iter().map(|(id, _)| *id).filter(is_up));
+                let pass = compression.as_ref().map(|row| row.pass);
                 pools.push(mds::Pool {
                     compress_after_seconds: compression.map(|row| row.after_seconds),
                     logical_bytes: data.logical_bytes,
                     stored_bytes: data.logical_bytes.saturating_sub(data.saved_bytes),
-                    compressing: data.compressing,
+                    compressing: self.spaces.compressing(up.into_iter(), pass),
                     id: id.0,
                     name: row.name,
                     replicas: row.replicas,

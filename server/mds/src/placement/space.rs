@@ -98,8 +98,6 @@ pub(crate) struct DataOnDisks {
     pub(crate) logical_bytes: u64,
     /// By compression.
     pub(crate) saved_bytes: u64,
-    /// The replicas that still have cold pages to go through.
-    pub(crate) compressing: u32,
 }
 
 #[derive(Debug, Default)]
@@ -253,9 +251,26 @@ impl Spaces {
         for disk in disks.filter_map(|id| whole.disks.get(&id)) {
             sum.logical_bytes += disk.data_bytes;
             sum.saved_bytes += disk.report.saved_bytes;
-            sum.compressing += disk.report.compressing;
         }
         sum
+    }
+
+    /// The replicas on some disks that still have cold pages to go through. `pass` is the last pass
+    /// that was requested. A replica is included until it has been counted after that pass, because
+    /// a short pass may begin and end between two counts.
+    pub(crate) fn compressing(
+        &self,
+        disks: impl Iterator<Item = ChunkserverId>,
+        pass: Option<u64>,
+    ) -> u32 {
+        let whole = self.whole.lock();
+        let mut replicas = 0;
+        for DiskSpace { report, .. } in disks.filter_map(|id| whole.disks.get(&id)) {
+            let finished = report.finished_passes.iter();
+            let behind = finished.filter(|(last, _)| pass.is_some_and(|pass| pass != **last));
+            replicas += report.compressing + behind.map(|(_, count)| count).sum::<u32>();
+        }
+        replicas
     }
 
     /// What a disk holds, if it was counted since `moment`.
@@ -558,5 +573,20 @@ mod tests {
         assert_eq!([note(1, 0), note(1, 1), note(1, 2)], [None, None, Some(3)]);
         assert_eq!([note(2, 0), note(2, 2)], [Some(3); 2], "a part is lost");
         assert_eq!([note(3, 0), note(4, 1), note(4, 2)], [Some(3); 3], "parts of two counts");
+    }
+
+    #[test]
+    fn a_requested_pass_runs_until_the_disks_have_been_counted_after_it() {
+        let spaces = Spaces::default();
+        let after_report = |compressing, finished: &[(u64, u32)], pass| {
+            let finished_passes = finished.iter().copied().collect();
+            let report = mds::SpaceReport { compressing, finished_passes, ..Default::default() };
+            spaces.note(ChunkserverId(1), &report);
+            spaces.compressing([ChunkserverId(1)].into_iter(), pass)
+        };
+        assert_eq!(after_report(0, &[(0, 4)], Some(7)), 4, "the count is older than the request");
+        assert_eq!(after_report(1, &[(0, 1), (7, 2)], Some(7)), 2);
+        assert_eq!(after_report(0, &[(7, 4)], Some(7)), 0);
+        assert_eq!(after_report(1, &[(0, 3)], None), 1, "compression was turned off");
     }
 }

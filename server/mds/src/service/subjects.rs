@@ -190,7 +190,7 @@ impl Subjects {
         let views = subject!(Views: core, live, spaces; copysets_max);
         let segments = subject!(Segments: core, live, views; memory: Default::default());
         let pool_room = subject!(PoolRoom: core, live, spaces, segments);
-        let pools = subject!(Pools: core, views, spaces; copysets_max);
+        let pools = subject!(Pools: core, live, views, spaces; copysets_max);
         let moves = subject!(Moves: core, live, views; rebuild_after, memory: Default::default());
         let failovers = subject!(Failovers: core, live, logs, watch; probes: Default::default());
         let disks = subject!(DiskRecords: core, live, views; rebuild_after);

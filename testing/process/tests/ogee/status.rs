@@ -24,3 +24,18 @@ fn a_dead_chunkserver_is_reported_truthfully() {
     wait::until("its return", || cluster.answer(&["status"])["chunkservers_up"] == 3);
     cluster.shut_down().expect("a clean shutdown");
 }
+
+#[test]
+#[ignore = "system test"]
+fn a_short_compression_pass_runs_until_its_savings_are_shown() {
+    let cluster = Cluster::start("status-compression", 1, 1).expect("a cluster");
+    std::fs::write(cluster.path("image"), vec![7; 1 << 20]).expect("written");
+    cluster.answer(&["image", "import", "image", "disk", "--format", "raw"]);
+    let pool = || cluster.answer(&["pool", "show", "default"]);
+    wait::until("the first count", || pool()["logical_bytes"].as_u64() >= Some(1 << 20));
+    cluster.answer(&["pool", "set", "default", "--compression", "zstd", "--compress-now"]);
+    wait::until("the end of the pass", || pool()["compressing"] == 0);
+    let pool = pool();
+    assert!(pool["stored_bytes"].as_u64() < Some(1 << 19), "{pool}");
+    cluster.shut_down().expect("a clean shutdown");
+}

@@ -117,6 +117,7 @@ async fn count(
     let mut copyset_bytes = HashMap::new();
     let mut answers = SpaceAnswers::new();
     let (mut saved_bytes, mut compressing) = (0, 0);
+    let mut finished_passes = HashMap::new();
     let all = copysets.all();
     if ogee_common::sim::running() {
         // Report fixed sizes, because what a real file system allocates would make the simulation
@@ -126,6 +127,9 @@ async fn count(
     }
     caches.retain(|id, _| all.iter().any(|hosted| hosted.copyset == *id));
     for hosted in all {
+        // Look before counting, so that the count includes all savings of a finished pass.
+        let pass = hosted.store.cold_mark().pass;
+        let is_compressing = hosted.store.awaits_compression();
         let cache = caches.entry(hosted.copyset).or_default();
         match hosted.store.space_with(cache, &copying.throttle, questions, &mut answers).await {
             Ok(counted) => {
@@ -139,7 +143,10 @@ async fn count(
                     *layers.entry(layer).or_default() += space;
                 }
                 saved_bytes += hosted.store.saved_bytes().await;
-                compressing += u32::from(hosted.store.awaits_compression());
+                match is_compressing {
+                    true => compressing += 1,
+                    false => *finished_passes.entry(pass).or_default() += 1,
+                }
             }
             // A damaged replica is reported elsewhere and rebuilt. Keep counting the others.
             Err(error) => {
@@ -167,6 +174,7 @@ async fn count(
         copyset_bytes,
         saved_bytes,
         compressing,
+        finished_passes,
         ..Default::default()
     })
 }
