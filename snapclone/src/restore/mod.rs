@@ -29,7 +29,7 @@ use copy::Copier;
 use error::Result;
 use futures_util::future::BoxFuture;
 use ogee_client::{Cluster, MdsCallError, MdsClient, OpenMode, Volume};
-use ogee_common::name::{Labels, VolumePath, VolumeRef, id_text};
+use ogee_common::name::{DETECT_ZEROES_LABEL, Labels, VolumePath, VolumeRef, id_text};
 use ogee_common::{clock, failpoint};
 use ogee_proto::mds::{self as m, ContentBase};
 use ogee_proto::{MdsErrorKind, Work};
@@ -81,7 +81,7 @@ pub struct NewVolume<'a> {
     pub pool: String,
     /// The logical sector size in bytes; by default that of the backup.
     pub sector_bytes: Option<u32>,
-    /// Its labels.
+    /// Its labels. The setting for zero detection always comes from the backup.
     pub labels: Labels,
     /// Its rate limits.
     pub limits: Option<m::VolumeLimits>,
@@ -400,6 +400,12 @@ impl Restore<'_> {
     ) -> Result<m::Volume> {
         self.driver.check().await?;
         let path = self.staging().path_for(new.path.as_str());
+        // This label is a setting of the volume. Unlike other labels, it cannot make a policy or a
+        // VM mistake the new volume for the original.
+        let mut labels = new.labels.clone();
+        if let Some(value) = self.index.settings.labels().get(DETECT_ZEROES_LABEL) {
+            labels.insert(DETECT_ZEROES_LABEL.to_owned(), value.clone());
+        }
         let wish = m::CreateVolumeRequest {
             path: path.clone(),
             size_bytes: self.size_bytes(),
@@ -407,7 +413,7 @@ impl Restore<'_> {
             pool: if new.pool.is_empty() { DEFAULT_POOL } else { &new.pool }.to_owned(),
             limits: None,
             sector_bytes: self.sector_bytes(),
-            labels: new.labels.clone(),
+            labels,
             key: self.index.wrapped_key().cloned(),
         };
         let made = match (self.backing()?, parent) {

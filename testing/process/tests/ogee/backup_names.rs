@@ -148,3 +148,18 @@ fn a_tenant_sees_only_its_own(production: &Site, test: &Site) {
         }
     });
 }
+
+#[test]
+#[ignore = "system test"]
+fn a_backup_that_is_restored_under_a_new_name_keeps_the_zero_detection() {
+    let cluster = Cluster::start("restore-zeroes", 1, 1).expect("a cluster");
+    let run = |line: &str| cluster.answer(&Vec::from_iter(line.split(' ')));
+    let repo = cluster.repo_url();
+    run(&format!("backup init --repo {repo}"));
+    run("volume create db --size 4M --label tier=gold");
+    run("volume set db --no-detect-zeroes");
+    run(&format!("backup create db --repo {repo}"));
+    run(&format!("backup restore db copy --repo {repo}"));
+    assert_eq!(run("volume show copy")["labels"], serde_json::json!({"ogee-detect-zeroes": "off"}));
+    cluster.shut_down().expect("a clean shutdown");
+}
