@@ -106,9 +106,11 @@ fn compression(pool: &PoolInfo) -> String {
     format!("{setting}{running}: {logical} in {stored}, {ratio}")
 }
 
-/// What is still to do, or else whether the pool is fragile.
+/// What is down or still to do, or else whether the pool is fragile.
 fn note(view: &PoolInfo) -> String {
-    if view.copysets_changing > 0 {
+    if view.zones_down > 0 {
+        format!("disks are down in {}: ogee status", counted(view.zones_down, "zone"))
+    } else if view.copysets_changing > 0 {
         let changing = counted(view.copysets_changing, "copyset");
         format!("{changing} still to change: ogee cluster moves --wait")
     } else if view.copysets_wanted > view.copysets {

@@ -365,9 +365,11 @@ pub struct PoolInfo {
     pub name: String,
     /// How many copies it keeps, each in another zone.
     pub replicas: u32,
-    /// Zones that may fail without stopping IO, once no copyset is changing. With two replicas,
-    /// the MDS must survive the failure too.
+    /// Zones that may fail in addition to `zones_down` without stopping IO, once no copyset is
+    /// changing. With two replicas, the MDS must survive the failure too.
     pub failures_survived: u32,
+    /// Zones in which a disk that still has replicas is down, hung or failed.
+    pub zones_down: u32,
     /// An admin has accepted that its one replica survives no failure. The status then does not
     /// report that, and the pool does not prevent the maintenance of a host.
     pub risk_accepted: bool,
@@ -405,6 +407,10 @@ pub struct PoolInfo {
 impl PoolInfo {
     pub(crate) fn of(p: m::Pool, disks: &[m::Chunkserver]) -> Self {
         let capacity = p.capacity(disks);
+        let down = disks.iter().filter(|d| d.pool == p.name && d.copysets > 0 && d.is_down());
+        let zones = std::collections::BTreeSet::from_iter(down.map(|disk| &disk.zone));
+        let zones_down = u32::try_from(zones.len()).unwrap_or(u32::MAX);
+        let tolerated = if p.replicas == 2 { 1 } else { p.replicas.saturating_sub(1) / 2 };
         Self {
             id: p.id,
             name: p.name,
@@ -419,7 +425,8 @@ impl PoolInfo {
             compressing: p.compressing,
             chunkservers: p.chunkservers,
             zones: p.zones,
-            failures_survived: if p.replicas == 2 { 1 } else { p.replicas.saturating_sub(1) / 2 },
+            failures_survived: tolerated.saturating_sub(zones_down),
+            zones_down,
             available_bytes: capacity.available_bytes,
             usable_capacity_bytes: capacity.usable_capacity_bytes,
             raw_capacity_bytes: capacity.raw_capacity_bytes,

@@ -26,7 +26,8 @@ function settings({ name, replicas, copysets, fragile }, old) {
   };
 }
 
-function state({ replicas, copysets_changing: changing, failures_survived: failures }) {
+function state({ replicas, copysets_changing: changing, failures_survived: failures, zones_down }) {
+  if (zones_down) return html`<${Tag} tone="warn">disks down in ${counted(zones_down, "zone")}<//>`;
   if (changing) return html`<${Tag} tone="busy">${counted(changing, "copyset")} to change<//>`;
   if (!failures) return html`<${Tag} tone="warn">no failure<//>`;
   if (replicas === 2) {

@@ -47,10 +47,13 @@ impl Capacity {
 impl Chunkserver {
     /// Whether new data can go to it: it has reported its space, and is not out, down or failed.
     pub fn is_in_service(&self) -> bool {
+        self.out.is_none() && self.free_bytes.is_some() && !self.is_down()
+    }
+
+    /// Whether it is known not to serve: it is silent, or its disk hangs or has failed.
+    pub fn is_down(&self) -> bool {
         use ChunkserverState::{Down, Failed, Hung};
-        self.out.is_none()
-            && self.free_bytes.is_some()
-            && !matches!(self.state(), Down | Failed | Hung)
+        matches!(self.state(), Down | Failed | Hung)
     }
 }
 

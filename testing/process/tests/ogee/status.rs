@@ -19,9 +19,13 @@ fn a_dead_chunkserver_is_reported_truthfully() {
     let text = cluster.ok(&["status"]).expect("a status");
     assert!(text.contains("`ogee dev up`") && !text.contains("ogee setup"), "{text}");
     assert_eq!(usable(&cluster), before, "the chunkservers share a file system");
+    let pools = cluster.ok(&["pool", "ls"]).expect("a list");
+    assert!(pools.contains("down in 1 zone") && !pools.contains("survives"), "{pools}");
+    assert_eq!(cluster.answer(&["pool", "show", "default"])["failures_survived"], 0);
 
     cluster.revive().expect("restarted");
     wait::until("its return", || cluster.answer(&["status"])["chunkservers_up"] == 3);
+    assert!(cluster.ok(&["pool", "ls"]).expect("a list").contains("survives 1 failure"));
     cluster.shut_down().expect("a clean shutdown");
 }
 
