@@ -272,7 +272,13 @@ pub(crate) async fn run(context: &Context, command: ClusterCommand) -> Result<()
 }
 
 pub(crate) async fn status(context: &Context, args: StatusArgs) -> Result<()> {
-    let view = StatusView::ask(&*context.mds()?).await.context("cluster status")?;
+    let mds = context.mds()?;
+    let view = StatusView::ask(&mds).await.context("cluster status")?;
+    if let Some(zone) = context.discovery().zone()?
+        && let Some(warning) = ogee_client::unknown_zone_warning(&mds, &zone).await
+    {
+        context.out.warn(&warning);
+    }
     context.out.result(&view, text)?;
     if args.exit_code && view.health != m::Severity::Served {
         std::process::exit(if view.health == m::Severity::AtRisk { 8 } else { 9 });

@@ -81,6 +81,7 @@ impl Cluster {
             routes,
             silent: Default::default(),
             locality: Default::default(),
+            zone_check: std::sync::Once::new(),
             neighbours: Default::default(),
             volumes: OpenVolumes::default(),
             refused: RefusedVolumes::default(),

@@ -69,6 +69,7 @@ pub use block_device::{
 pub use cluster::Cluster;
 pub use cluster::certificate::RenewalError;
 pub use cluster::config::{ClusterConfig, LimitsPolicy, Workload};
+pub use cluster::locality::unknown_zone_warning;
 pub use cluster::reported::ReportedRefusal;
 pub use control::{AbortOnDrop, RuntimeThread};
 pub use extent_walk::ExtentWalk;

@@ -8,6 +8,7 @@
 //! Invariant: the choice affects only speed. `path/nearby.rs` makes any choice safe.
 
 use crate::cluster::routing::{ReplicaAddr, RouteTable};
+use crate::mds_client::MdsClient;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{ChunkserverId, CopysetId, Term};
 use ogee_network::net::is_own_address;
@@ -180,6 +181,19 @@ impl KnownChunkserver {
             self.pause.length = Duration::ZERO;
         }
     }
+}
+
+/// Returns a warning if no chunkserver is in `zone`, the zone that this client is configured with.
+/// Returns `None` if the MDS does not answer.
+pub async fn unknown_zone_warning(mds: &MdsClient, zone: &str) -> Option<String> {
+    let disks = mds.list_chunkservers().await.ok()?.chunkservers;
+    let zones = BTreeSet::from_iter(disks.iter().map(|disk| disk.zone.as_str()));
+    (!zones.is_empty() && !zones.contains(zone)).then(|| {
+        format!(
+            "OGEE_ZONE is {zone:?}, but no disk is in that zone, so it has no effect; correct it \
+             in the environment or in /etc/ogee/client.conf; `ogee disk ls` lists the zones"
+        )
+    })
 }
 
 /// What all volumes of a client know about the chunkservers of their copysets.

@@ -25,6 +25,8 @@ pub(crate) struct ClusterState {
     /// Addresses of the chunkservers from which the MDS last reported that it gets no heartbeats.
     pub(crate) silent: Mutex<BTreeSet<String>>,
     pub(crate) locality: Locality,
+    /// Limits the check of the configured zone to one call to the MDS.
+    pub(super) zone_check: std::sync::Once,
     /// Detects whether other volumes of this client are active. They share this host's network link
     /// even if they use different chunkservers.
     pub(crate) neighbours: Neighbours,
@@ -42,6 +44,12 @@ impl ClusterState {
     pub(crate) fn learn_copysets(&self, list: &ogee_proto::mds::CopysetList) {
         let copysets = &list.copysets;
         self.locality.learn(list, self.config.zone.as_deref());
+        // A zone that these copysets do not use may still exist, so the MDS must be asked.
+        if let Some(zone) = &self.config.zone
+            && !list.zones.values().any(|known| known == zone)
+        {
+            self.zone_check.call_once(|| self.warn_if_unknown(zone.clone()));
+        }
         self.routes.install(copysets);
         for copyset in copysets {
             let addrs: Vec<String> = copyset.replicas.iter().map(|r| r.addr.clone()).collect();
@@ -52,6 +60,15 @@ impl ClusterState {
                 self.config.network.add_relays_to(addr, self.mds.addrs());
             }
         }
+    }
+
+    fn warn_if_unknown(&self, zone: String) {
+        let mds = self.mds.clone();
+        self.control().spawn(async move {
+            if let Some(warning) = crate::unknown_zone_warning(&mds, &zone).await {
+                tracing::warn!(target: "controlpath", "{warning}");
+            }
+        });
     }
 
     /// The runtime of the control thread.

@@ -43,3 +43,25 @@ fn a_short_compression_pass_runs_until_its_savings_are_shown() {
     assert!(pool["stored_bytes"].as_u64() < Some(1 << 19), "{pool}");
     cluster.shut_down().expect("a clean shutdown");
 }
+
+#[test]
+#[ignore = "system test"]
+fn a_mistyped_zone_gets_a_warning_from_status_and_from_a_daemon() {
+    const WARNING: &str = "no disk is in that zone";
+    let cluster = Cluster::start("status-zone", 1, 1).expect("a cluster");
+    let warns = |zone| {
+        let done = cluster.command(&["status"]).env("OGEE_ZONE", zone).output().expect("it runs");
+        String::from_utf8_lossy(&done.stderr).contains(WARNING)
+    };
+    assert_eq!(["zone-1", "zone1"].map(warns), [false, true]);
+
+    std::fs::write(cluster.path("image"), vec![7; 1 << 20]).expect("written");
+    cluster.answer(&["image", "import", "image", "disk", "--format", "raw"]);
+    cluster.logs().expect(WARNING);
+    let socket = cluster.path("disk.sock").display().to_string();
+    let args = ["daemon", "vhost-blk", "disk", "--socket", &socket];
+    let daemon = cluster.spawn_with(&args, &[("OGEE_ZONE", "zone1")]).expect("started");
+    daemon.wait_output(WARNING).expect("a warning");
+    drop(daemon);
+    cluster.shut_down().expect("a clean shutdown");
+}
