@@ -542,18 +542,44 @@ fn user_ids(root: &Path, user: &str) -> Result<(u32, u32)> {
     })
 }
 
-/// Refuses to run a daemon as root on a folder of the package's user. The unit could not open the
-/// files that it would leave. `command` starts the daemon.
+/// Refuses to run a daemon or a repair as root on another user's data, because that user could not
+/// open the files that it would leave. `command` is the command line to repeat as that user.
 pub fn refuse_root_on(data_dir: &Path, command: &str) -> Result<()> {
-    let Ok((user, _)) = user_ids(Path::new("/"), USER) else { return Ok(()) };
-    let is_theirs = data_dir.metadata().is_ok_and(|found| found.uid() == user);
-    if user == 0 || !is_theirs || !rustix::process::geteuid().is_root() {
+    if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
-    let folder = data_dir.display();
-    let text =
-        format!("{folder} belongs to {USER}, not to root; run: runuser -u {USER} -- {command}");
-    Err(fail::usage(text))
+    let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let owner_of = |path: &Path| path.metadata().ok().map(|found| (found.uid(), found.gid()));
+    match switch_to_owner(&users, owner_of(data_dir), owner_of(&data_dir.join("meta"))) {
+        None => Ok(()),
+        Some((owner, switch)) => Err(fail::usage(format!(
+            "{} belongs to {owner}, not to root; run: {switch} -- {command}",
+            data_dir.display()
+        ))),
+    }
+}
+
+/// Returns the owner of a data folder and the command that switches to that user, unless root may
+/// use the folder. The arguments are the text of `/etc/passwd`, and the user and group ids of the
+/// folder and of the metadata store in it.
+///
+/// The store shows who has run the daemon, which may be root in a folder that somebody else has
+/// created. The package's folders are never root's, even while they are empty.
+fn switch_to_owner(
+    users: &str,
+    folder: Option<(u32, u32)>,
+    store: Option<(u32, u32)>,
+) -> Option<(String, String)> {
+    let uid_of = |name: &str| plan::ids_of(users, name).map(|(uid, _)| uid);
+    let of_package = folder.filter(|(uid, _)| Some(*uid) == uid_of(USER));
+    let (uid, gid) = of_package.or(store).filter(|(uid, _)| *uid != 0)?;
+    let mut names = users.lines().filter_map(|line| line.split(':').next());
+    Some(match names.find(|name| uid_of(name) == Some(uid)) {
+        Some(name) => (name.to_owned(), format!("runuser -u {name}")),
+        None => {
+            (format!("user {uid}"), format!("setpriv --reuid {uid} --regid {gid} --clear-groups"))
+        }
+    })
 }
 
 /// Creates a daemon's folder and any missing parents. Leaves existing folders unchanged.
@@ -595,5 +621,22 @@ mod tests {
         std::fs::set_permissions(&file, PermissionsExt::from_mode(0o640)).expect("set");
         write_client_file(root.path(), "new").expect("written");
         assert_eq!(file.metadata().expect("a file").mode() & 0o777, 0o640);
+    }
+
+    #[test]
+    fn root_is_sent_to_whoever_owns_the_data() {
+        let users =
+            "root:x:0:0::/:/bin/sh\nogee:x:900:900::/:/bin/false\nann:x:1000:100::/:/bin/sh\n";
+        for (folder, store, expected) in [
+            (900, None, Some("runuser -u ogee")),
+            (1000, Some(1000), Some("runuser -u ann")),
+            (0, Some(1000), Some("runuser -u ann")),
+            (77, Some(77), Some("setpriv --reuid 77 --regid 100 --clear-groups")),
+            (1000, Some(0), None),
+            (1000, None, None),
+        ] {
+            let found = switch_to_owner(users, Some((folder, 100)), store.map(|uid| (uid, 100)));
+            assert_eq!(found.map(|(_, switch)| switch).as_deref(), expected, "{folder} {store:?}");
+        }
     }
 }
