@@ -34,6 +34,13 @@ const DISPLACED_MAX: usize = 8;
 /// displace older ones.
 const CONFIRMED_MAX: usize = 8;
 
+/// A backup whose index has been copied to `removed/`, and may now be deleted.
+pub(crate) struct BegunRemoval {
+    id: BackupId,
+    /// `None` if the index is damaged.
+    index: Option<Box<Index>>,
+}
+
 impl Repository {
     /// Removes a backup, intact or damaged. Ask [`Repository::why_needed`] first. Returns its key,
     /// unless its index was damaged.
@@ -41,26 +48,35 @@ impl Repository {
     /// # Errors
     /// [`RepoErrorKind::NotFound`]; [`RepoErrorKind::Denied`] if the keys may not delete.
     pub fn remove(&self, id: BackupId) -> BoxFuture<'_, Result<Option<BackupKey>>> {
-        Box::pin(async move {
-            let index = match self.published(id).await {
-                Ok(IndexSlot::Index(index)) => Some(index),
-                // Never delete a tombstone, because its abandoned run could then still publish.
-                Ok(IndexSlot::GivenUp | IndexSlot::Gone) => return Err(no_such("remove", id)),
-                Err(e) if e.kind == RepoErrorKind::Corrupt => None,
-                Err(e) => return Err(e),
-            };
-            if let Some(index) = &index {
-                // Delete the run's record first. Without the index, it would look like the record
-                // of an open run.
-                self.backend.delete(&index.key().record()).await?;
-            }
-            self.copy_index(id, index.as_deref()).await?;
-            self.backend.delete(&index_key(id)).await?;
-            self.backend.settle().await?;
-            let Some(index) = index else { return Ok(None) };
-            self.unlink(&index).await?;
-            Ok(Some(index.key()))
-        })
+        Box::pin(async move { self.finish_removal(self.begin_removal(id).await?).await })
+    }
+
+    /// The steps of [`Repository::remove`] that leave the backup intact. They delete and write an
+    /// object, so keys that are append-only or read-only fail here.
+    pub(crate) async fn begin_removal(&self, id: BackupId) -> Result<BegunRemoval> {
+        let index = match self.published(id).await {
+            Ok(IndexSlot::Index(index)) => Some(index),
+            // Never delete a tombstone, because its abandoned run could then still publish.
+            Ok(IndexSlot::GivenUp | IndexSlot::Gone) => return Err(no_such("remove", id)),
+            Err(e) if e.kind == RepoErrorKind::Corrupt => None,
+            Err(e) => return Err(e),
+        };
+        if let Some(index) = &index {
+            // Delete the run's record first. Without the index, it would look like the record of
+            // an open run.
+            self.backend.delete(&index.key().record()).await?;
+        }
+        self.copy_index(id, index.as_deref()).await?;
+        Ok(BegunRemoval { id, index })
+    }
+
+    /// Deletes the index, which removes the backup. Returns what [`Repository::remove`] returns.
+    pub(crate) async fn finish_removal(&self, begun: BegunRemoval) -> Result<Option<BackupKey>> {
+        self.backend.delete(&index_key(begun.id)).await?;
+        self.backend.settle().await?;
+        let Some(index) = begun.index else { return Ok(None) };
+        self.unlink(&index).await?;
+        Ok(Some(index.key()))
     }
 
     /// Tells the cluster that a backup is removed or damaged, and which is now its volume's last

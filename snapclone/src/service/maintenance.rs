@@ -118,8 +118,16 @@ async fn remove_expired(
         job.repository,
         job.lease.task()
     );
-    record_deletion(job, DeletionKind::BackupRemoved, text).await?;
-    match repo.remove(id).await {
+    // Record the event once the keys have proved that they may delete, but before the backup is
+    // gone, so that a crash cannot hide the removal.
+    let removed = match repo.begin_removal(id).await {
+        Ok(begun) => {
+            record_deletion(job, DeletionKind::BackupRemoved, text).await?;
+            repo.finish_removal(begun).await
+        }
+        Err(error) => Err(error),
+    };
+    match removed {
         Ok(_) => Ok(true),
         // An operator or another pass has removed it.
         Err(e) if e.kind == RepoErrorKind::NotFound => Ok(true),

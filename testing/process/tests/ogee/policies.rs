@@ -200,6 +200,12 @@ impl SmallFileSystem {
         Self(folder)
     }
 
+    /// `mode` is `ro` or `rw`.
+    fn remount(&self, mode: &str) {
+        let point = self.0.display().to_string();
+        client("mount", &["-o", &format!("remount,{mode}"), &point]).expect("remounted");
+    }
+
     /// Takes every free byte, as another program might.
     fn fill(&self) {
         let mut file = fs::File::create(self.0.join("other")).expect("a file");
@@ -268,6 +274,38 @@ fn a_shorter_retention_frees_a_full_repository_at_once() {
     ogee(&cluster, "policy set nightly --keep off --yes");
     let again = ["policy", "set", "nightly", "--repo", "main", "--keep", "last=1"];
     assert!(cluster.fails(&again, 2).contains("lowers last from 2 to 1"));
+    drop(snapclone);
+    cluster.shut_down().expect("a clean shutdown");
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_removal_that_the_storage_denies_is_no_event() {
+    let cluster = support::start("denied-removal", 1);
+    cluster.logs().begin_faults().expect("clean logs");
+    let disk = SmallFileSystem::mount(cluster.path("repo"), "64M");
+    ogee(&cluster, &format!("backup init --repo {}", cluster.repo_url()));
+    ogee(&cluster, "volume create vm --size 1M");
+    let snapclone = cluster.snapclone();
+    ogee(&cluster, "policy create nightly --paused --all --at 02:00 --repo main --keep last=3");
+    let wait_for_tasks =
+        || wait::until("all tasks to end", || ogee(&cluster, "task ls --open") == json!([]));
+    for _ in 0..3 {
+        ogee(&cluster, "policy run nightly");
+    }
+    wait_for_tasks();
+    let keep_last = |count: u32| {
+        ogee(&cluster, &format!("policy set nightly --keep last={count} --yes"));
+        wait_for_tasks();
+        let events = ogee(&cluster, "events").to_string();
+        (cluster.backups().len(), events.contains("backup-removed"))
+    };
+    disk.remount("ro");
+    assert_eq!(keep_last(2), (3, false));
+    let tasks = ogee(&cluster, "task ls").to_string();
+    assert!(tasks.contains("the keys may not delete"), "{tasks}");
+    disk.remount("rw");
+    assert_eq!(keep_last(1), (1, true));
     drop(snapclone);
     cluster.shut_down().expect("a clean shutdown");
 }
