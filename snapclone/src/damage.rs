@@ -4,8 +4,8 @@
 //! backups and those of its clones. Each index therefore records the marks that its run saw. If a
 //! run sees different marks than its base did, it reuses no block without reading it.
 //!
-//! Invariant: a mark never hides, blocks or removes a backup, because anybody with the credentials
-//! for backups can forge one.
+//! Invariant: a mark never hides or removes a backup, and never blocks one that is named by its id,
+//! because anybody with the credentials for backups can forge a mark.
 
 use crate::catalog::PAGE_KEYS;
 use crate::error::Result;

@@ -5,8 +5,8 @@
 //! the volume that has it now in the user's cluster, and for every volume backed up under it.
 //!
 //! Invariants: a name that could mean two volumes resolves to no backup. An older backup is never
-//! substituted for one that cannot be read. No answer to a tenant names or counts the backups of
-//! others.
+//! substituted for one that cannot be read or is marked as damaged. No answer to a tenant names or
+//! counts the backups of others.
 
 use crate::catalog::{Linked, PAGE_KEYS, Scope, Start};
 use crate::error::{RepoError, RepoErrorKind, Result};
@@ -81,7 +81,25 @@ impl Repository {
         text: &'a str,
         asker: &'a Asker<'a>,
     ) -> BoxFuture<'a, Result<Index>> {
-        Box::pin(async move { Resolver::new(self, asker).await?.resolve(text).await })
+        Box::pin(
+            async move { Resolver::new(self, asker).await?.resolve(text, IfMarked::Accept).await },
+        )
+    }
+
+    /// Like [`Repository::resolve`], for a caller that needs all of the backup's data.
+    ///
+    /// # Errors
+    /// Also [`RepoErrorKind::Corrupt`] if `text` names a volume whose newest backup is marked as
+    /// damaged. The error gives the ids among which the user can choose. An id is never refused,
+    /// because the mark may be forged or outdated.
+    pub fn resolve_to_restore<'a>(
+        &'a self,
+        text: &'a str,
+        asker: &'a Asker<'a>,
+    ) -> BoxFuture<'a, Result<Index>> {
+        Box::pin(
+            async move { Resolver::new(self, asker).await?.resolve(text, IfMarked::Refuse).await },
+        )
     }
 
     /// Like [`Repository::resolve`], but a whole id also finds a backup with a damaged index.
@@ -220,8 +238,7 @@ impl fmt::Display for Namesakes {
         {
             let is_foreign = present.is_some_and(|present| present.cluster != disk.cluster);
             let place = if is_foreign { "in another cluster, " } else { "" };
-            let seconds = (snapshot_unix_ms / 1000).cast_signed();
-            let time = jiff::Timestamp::from_second(seconds).unwrap_or(jiff::Timestamp::MAX);
+            let time = timestamp(*snapshot_unix_ms);
             parts.push(format!("{disk} ({place}backup {id} of {time})"));
         }
         if self.is_cut_off || self.others.len() > NAMESAKES_SHOWN {
@@ -232,6 +249,41 @@ impl fmt::Display for Namesakes {
 }
 
 impl std::error::Error for Namesakes {}
+
+fn timestamp(unix_ms: u64) -> jiff::Timestamp {
+    jiff::Timestamp::from_second((unix_ms / 1000).cast_signed()).unwrap_or(jiff::Timestamp::MAX)
+}
+
+/// What to do if a volume's newest backup is marked as damaged.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum IfMarked {
+    Accept,
+    Refuse,
+}
+
+/// The backups that a user can name instead of a volume whose newest backup is marked as damaged.
+#[derive(Debug)]
+struct Alternatives {
+    marked: BackupKey,
+    /// The newest backup without a mark.
+    older: Option<BackupKey>,
+}
+
+impl fmt::Display for Alternatives {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.older {
+            Some(BackupKey { id, snapshot_unix_ms, .. }) => {
+                let time = timestamp(snapshot_unix_ms);
+                write!(f, "to get the older data of {time}, name the backup {id} instead")?;
+            }
+            None => f.write_str("there is no older backup without a mark")?,
+        }
+        let (id, time) = (self.marked.id, timestamp(self.marked.snapshot_unix_ms));
+        write!(f, "; to try the damaged backup of {time} anyway, name {id}")
+    }
+}
+
+impl std::error::Error for Alternatives {}
 
 /// Answers one question.
 struct Resolver<'a> {
@@ -249,7 +301,7 @@ impl<'a> Resolver<'a> {
         Ok(Self { repo, mds: asker.mds, tenant })
     }
 
-    async fn resolve(&self, text: &str) -> Result<Index> {
+    async fn resolve(&self, text: &str, if_marked: IfMarked) -> Result<Index> {
         let unclear = |why| RepoError::new(RepoErrorKind::Unusable, "find", text, why);
         let mut by_id = self.by_id(text).await?;
         if text.parse::<BackupId>().is_ok() {
@@ -268,7 +320,7 @@ impl<'a> Resolver<'a> {
             Some(_) if !by_id.is_empty() => Err(unclear("ambiguous backup id; use more digits")),
             Some(found) => found,
             None if !volumes.are_one() => Err(volumes.refusal(name)),
-            None => self.newest(text, &disks, snapshot).await,
+            None => self.newest(text, &disks, snapshot, if_marked).await,
         }
     }
 
@@ -384,7 +436,19 @@ impl<'a> Resolver<'a> {
     }
 
     /// The newest matching backup of the first of `disks` that has one.
-    async fn newest(&self, text: &str, disks: &[DiskId], snapshot: Option<&str>) -> Result<Index> {
+    async fn newest(
+        &self,
+        text: &str,
+        disks: &[DiskId],
+        snapshot: Option<&str>,
+        if_marked: IfMarked,
+    ) -> Result<Index> {
+        let refusal = |alternatives: Alternatives| {
+            let why = "its newest backup is marked as damaged";
+            RepoError::new(RepoErrorKind::Corrupt, "find", text, why).because(alternatives)
+        };
+        // Once this is set, the search continues only to find an alternative for the error.
+        let mut marked = None;
         let limit = if snapshot.is_some() { usize::MAX } else { PAGE_KEYS };
         for disk in disks {
             let mut entries =
@@ -398,18 +462,28 @@ impl<'a> Resolver<'a> {
             for entry in entries {
                 match self.follow(&entry.key).await? {
                     Linked::Index(index) if snapshot.is_none_or(|name| name == index.snapshot) => {
-                        return Ok(*index);
+                        let key = entry.key;
+                        if if_marked == IfMarked::Refuse && self.repo.is_damaged(&key).await? {
+                            marked.get_or_insert(key);
+                        } else if let Some(marked) = marked {
+                            return Err(refusal(Alternatives { marked, older: Some(key) }));
+                        } else {
+                            return Ok(*index);
+                        }
                     }
-                    Linked::Unreadable(e) => {
+                    Linked::Unreadable(e) if marked.is_none() => {
                         let why = "a backup that may be the newest is damaged; to use another, \
                             specify its id from ogee backup ls";
                         return Err(RepoError::new(e.kind, "find", text, why).because(e));
                     }
-                    Linked::Index(_) | Linked::Nothing => {}
+                    Linked::Index(_) | Linked::Unreadable(_) | Linked::Nothing => {}
                 }
             }
         }
-        Err(self.missing(text))
+        Err(match marked {
+            Some(marked) => refusal(Alternatives { marked, older: None }),
+            None => self.missing(text),
+        })
     }
 
     /// Follows a link. For a tenant, other tenants' backups appear not to exist.

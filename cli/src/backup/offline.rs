@@ -1,5 +1,6 @@
 //! `ogee backup export` and `serve`: they read a backup without a cluster.
 
+use super::find::with_any_cluster;
 use super::repo_args::{ReadArgs, repo_failed};
 use crate::export::{Exported, ImageArgs};
 use crate::nbd::NbdTlsArgs;
@@ -66,7 +67,10 @@ async fn open(context: &Context, repo: Repository, index: &Index) -> Result<Back
 async fn write_image(context: &Context, args: &BackupExportArgs) -> Result<()> {
     let mut request = args.image.request(None)?;
     request.check().await?;
-    let (repo, index) = args.repo.find_to_read(context, &args.backup).await?;
+    let repo = args.repo.open(context).await?;
+    let index =
+        with_any_cluster(context, async |asker| repo.resolve_to_restore(&args.backup, asker).await)
+            .await?;
     let device = open(context, repo, &index).await?;
     request.snapshot = Some(index.snapshot.clone());
     let mut signals = StopSignals::listen()?;

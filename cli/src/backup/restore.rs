@@ -2,7 +2,7 @@
 //! cluster or another. [`Restore`] is the procedure; this file adds arguments, signals and the
 //! report.
 
-use super::repo_args::{ReadArgs, transfer_failed};
+use super::repo_args::{ReadArgs, repo_failed, transfer_failed};
 use super::site::{self, SiteArgs};
 use crate::output::{Progress, elapsed_seconds};
 use crate::sdk_error::call_failed;
@@ -22,8 +22,8 @@ use ogee_common::size::{ByteLen, parse_rate};
 use ogee_os::signals::StopSignals;
 use ogee_proto::{MdsErrorKind, Work, mds as m};
 use ogee_snapclone::{
-    Index, NewVolume, Repository, Restore, RestoreDriver, RestoreError, RestoreMode, RestoreTarget,
-    Restored, Throttle, replaceable,
+    Asker, Index, NewVolume, Repository, Restore, RestoreDriver, RestoreError, RestoreMode,
+    RestoreTarget, Restored, Throttle, replaceable,
 };
 use serde::Serialize;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -164,15 +164,17 @@ async fn restore_here(
     path: VolumePath,
 ) -> Result<()> {
     let name = args.lazy.then(|| args.repo.name(context)).transpose()?;
-    let (repo, index) = args.repo.find(context, backup).await?;
-    // An eager restore finds the damage itself. No refusal: the backup keys can forge the mark.
+    let cluster = context.copying_cluster()?;
+    let repo = args.repo.open(context).await?;
+    let asker = Asker { mds: Some(cluster.mds()), tenant: None };
+    let index = repo.resolve_to_restore(backup, &asker).await.map_err(repo_failed)?;
+    // A marked backup gets here only by its id. An eager restore finds the damage itself.
     if args.lazy && repo.is_damaged(&index.key()).await.unwrap_or(false) {
         context.out.warn(&format!(
             "backup {} was found damaged, so the guest may get IO errors; see: ogee backup ls {}",
             index.id, index.disk
         ));
     }
-    let cluster = context.copying_cluster()?;
     let mut size_bytes_before = None;
     let target = if args.replace {
         let old = replaceable(cluster.mds(), path.as_str()).await.map_err(restore_failed)?;

@@ -22,8 +22,11 @@ use ogee_common::name::{STATE_IN_LABEL, VolumePath};
 use ogee_common::owner::{Owner, OwnerKind};
 use ogee_proto::mds as m;
 use ogee_sdk::Selector;
-use ogee_snapclone::{Asker, Index, NewVolume, Repository, RestoreTarget};
+use ogee_snapclone::{Asker, Index, NewVolume, Repository, RestoreTarget, Start};
 use std::collections::BTreeMap;
+
+/// How many of a VM's older backups are examined for an alternative to a damaged one.
+const OLDER_BACKUPS_MAX: usize = 32;
 
 pub(super) const BACKUP_EXAMPLES: &str = "\
 Example:
@@ -169,6 +172,58 @@ async fn find_backups(
         ErrorKind::NotFound => e.followed_by("give --backup with an id from: ogee backup ls"),
         _ => e,
     })?;
+    let asker = Asker { mds: Some(mds), tenant: None };
+    let backups = backups_beside(&repo, &named, &asker).await?;
+    // An id is never refused, because the mark may be forged or outdated.
+    if args.backup.is_none() {
+        refuse_damaged(&repo, &wanted, &backups, &asker).await?;
+    } else if let Ok(Some(Index { id, volume, .. })) = first_damaged(&repo, &backups).await {
+        context
+            .out
+            .warn(&format!("backup {id} of {volume} is marked as damaged, so this may fail"));
+    }
+    Ok((repo, backups))
+}
+
+async fn first_damaged<'a>(repo: &Repository, backups: &'a [Index]) -> Result<Option<&'a Index>> {
+    for index in backups {
+        if repo.is_damaged(&index.key()).await.map_err(repo_failed)? {
+            return Ok(Some(index));
+        }
+    }
+    Ok(None)
+}
+
+/// Fails if one of a VM's `newest` backups is marked as damaged, and says which instant to choose
+/// instead. `state` is the name or the disk id of the VM's state volume.
+async fn refuse_damaged(
+    repo: &Repository,
+    state: &str,
+    newest: &[Index],
+    asker: &Asker<'_>,
+) -> Result<()> {
+    let Some(Index { id, volume, .. }) = first_damaged(repo, newest).await? else { return Ok(()) };
+    let start = Start::After(newest[newest.len() - 1].key());
+    let older =
+        repo.list(Some(state), start, OLDER_BACKUPS_MAX, asker).await.map_err(repo_failed)?;
+    let mut advice = format!("choose another with --backup, from: ogee backup ls {state}");
+    for candidate in older.backups.iter().filter_map(|listed| listed.index.as_ref()) {
+        if let Ok(backups) = backups_beside(repo, candidate, asker).await
+            && first_damaged(repo, &backups).await?.is_none()
+        {
+            let time = date(candidate.snapshot_unix_ms);
+            advice = format!("to get the older data of {time}, add: --backup {}", candidate.id);
+            break;
+        }
+    }
+    Err(fail::failure(format!(
+        "the newest backup of {volume} is marked as damaged; {advice}; to try the damaged backup \
+         anyway, add: --backup {id}"
+    )))
+}
+
+/// The backups that were made of a VM together with `named`. That of the state volume comes last.
+async fn backups_beside(repo: &Repository, named: &Index, asker: &Asker<'_>) -> Result<Vec<Index>> {
     let incomplete = || {
         fail::not_found(format!(
             "backup {} was not made together with the disks and the state volume of a VM; choose \
@@ -177,10 +232,9 @@ async fn find_backups(
         ))
     };
     let (group, vm) = named.group.as_ref().zip(named.settings.owner()).ok_or_else(incomplete)?;
-    let asker = Asker { mds: Some(mds), tenant: None };
     let mut backups = vec![];
     for member in &group.members {
-        let found = repo.resolve(&format!("{member}@{}", named.snapshot), &asker).await;
+        let found = repo.resolve(&format!("{member}@{}", named.snapshot), asker).await;
         let index = match found.map_err(repo_failed) {
             // It may be another VM's. If not, the definition will miss it.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -195,7 +249,7 @@ async fn find_backups(
     if backups.len() < 2 || !backups.iter().any(|index| index.settings.is_vm_state()) {
         return Err(incomplete());
     }
-    Ok((repo, backups))
+    Ok(backups)
 }
 
 fn unless_missing(found: Result<m::Volume>) -> Result<Option<m::Volume>> {
@@ -298,4 +352,63 @@ async fn give_to(
     }
     claim(&mds, volume.native_disk(), vm.clone()).await?;
     stat(&mds, &by_id(volume.id)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ogee_client::MemoryDevice;
+    use ogee_common::name::STATE_OF_LABEL;
+    use ogee_common::owner::DiskId;
+    use ogee_snapclone::{Backend, BackupGroup, BackupReason, NewRepository, Source, Throttle};
+    use serde_json::json;
+
+    /// Backs up the disk and the state volume of the VM `web` at one instant.
+    async fn back_up_web(repo: &Repository, point: u64) -> Vec<Index> {
+        let members: [DiskId; 2] = [1, 2].map(|n| format!("abababababababab-{n}").parse().unwrap());
+        let volumes = [("web-disk", json!({})), ("web-state", json!({STATE_OF_LABEL: "web"}))];
+        let mut made = vec![];
+        for (disk, (volume, labels)) in members.into_iter().zip(volumes) {
+            let mut settings = json!(ogee_snapclone::site::VolumeSettings::default());
+            settings["labels"] = labels;
+            let vm = Owner { kind: OwnerKind::Vm, id: "1".into(), name: "web".into() };
+            settings["owner"] = json!(vm);
+            let source = Source {
+                disk,
+                volume: volume.to_owned(),
+                snapshot: format!("s{point}"),
+                snapshot_unix_ms: point,
+                positions: vec![],
+                full: false,
+                reason: BackupReason::Manual,
+                retention: None,
+                group: Some(BackupGroup { point, members: members.into() }),
+                parent: None,
+                settings: serde_json::from_value(settings).unwrap(),
+                related: None,
+                backing: None,
+            };
+            let (device, throttle) = (MemoryDevice::new(4096), Throttle::default());
+            let report = ogee_snapclone::export(repo, &device, source, &throttle, |_| ()).await;
+            made.push(report.unwrap().index);
+        }
+        made
+    }
+
+    #[tokio::test]
+    async fn a_damaged_disk_is_refused_with_the_newest_instant_that_has_no_damage() {
+        let folder = tempfile::tempdir().unwrap();
+        let backend = Backend::directory(folder.path());
+        let repo = Repository::create(backend, NewRepository::default()).await.unwrap();
+        let first = back_up_web(&repo, 1).await;
+        let second = back_up_web(&repo, 2).await;
+        let newest = back_up_web(&repo, 3).await;
+        let check = async || refuse_damaged(&repo, "web-state", &newest, &Asker::default()).await;
+        repo.mark_damaged(&second[0].key()).await;
+        check().await.unwrap();
+        repo.mark_damaged(&newest[0].key()).await;
+        let text = check().await.unwrap_err().chain();
+        assert!(text.contains(&format!("add: --backup {};", first[1].id)), "{text}");
+        assert!(text.ends_with(&format!("anyway, add: --backup {}", newest[0].id)), "{text}");
+    }
 }

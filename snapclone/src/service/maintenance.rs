@@ -34,17 +34,16 @@ const KEY_BYTES: usize = 16;
 const FEW_LAZY_LAYERS: u32 = 32;
 const DAY_MS: u64 = 86_400_000;
 
-/// Resolves `name` to a backup and notes its id, or reuses the id that is already noted.
+/// Awaits `search` and notes the id of its backup, or reuses the id that is already noted.
 pub(super) async fn resolve(
     job: &Job<'_>,
     repo: &Repository,
-    name: &str,
-    tenant: Option<&str>,
+    search: impl Future<Output = Result<Index, RepoError>>,
 ) -> Result<Index> {
     if let Some(id) = noted_backup(job) {
         return Ok(repo.backup(id).await?);
     }
-    let index = repo.resolve(name, &Asker { mds: Some(job.cluster.mds()), tenant }).await?;
+    let index = search.await?;
     job.lease.write_down(|note| note.backup = Some(index.id.to_string())).await?;
     Ok(index)
 }
@@ -166,7 +165,8 @@ pub(super) async fn remove(job: &Job<'_>, task: &RemoveTask) -> Result<Value> {
 /// Verifies a backup. Damage fails the task.
 pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value> {
     let repo = job.open().await?;
-    let index = resolve(job, &repo, &task.backup, task.tenant.as_deref()).await?;
+    let asker = Asker { mds: Some(job.cluster.mds()), tenant: task.tenant.as_deref() };
+    let index = resolve(job, &repo, repo.resolve(&task.backup, &asker)).await?;
     job.lease.begin(index.size_bytes);
     let report =
         verify(&repo, &index, task.sample.max(1), |bytes| job.lease.advance(bytes)).await?;

@@ -14,6 +14,7 @@ use super::lease::Lease;
 use super::maintenance::{record_deletion, resolve};
 use super::task::NotedStaging;
 use crate::error::TransferError;
+use crate::resolve::Asker;
 use crate::restore::{
     NewVolume, Restore, RestoreDriver, RestoreError, RestoreMode, RestoreTarget, Restored, Staging,
     stat,
@@ -35,7 +36,8 @@ pub(super) async fn make(job: &Job<'_>, task: &RestoreTask) -> Result<Value> {
     }
     let opened = job.location_of(job.repository)?.open_as_of(task.as_of_unix_ms).await;
     let repo = opened.map_err(|e| TaskFailure::repository(job.repository, &e))?;
-    let index = resolve(job, &repo, &task.backup, task.tenant.as_deref()).await?;
+    let asker = Asker { mds: Some(job.cluster.mds()), tenant: task.tenant.as_deref() };
+    let index = resolve(job, &repo, repo.resolve_to_restore(&task.backup, &asker)).await?;
     failpoint::hit("restore-resolved");
     let throttle = Throttle::new(task.throttle);
     let mode = if task.lazy {

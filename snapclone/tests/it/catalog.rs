@@ -121,3 +121,31 @@ async fn the_next_owner_lists_a_backup_whose_run_died_before_its_links() {
     published(&repo, &[index.key()]).await.expect("read");
     assert_eq!(repo.find("vm1").await.expect("found"), index);
 }
+
+#[tokio::test]
+async fn a_restore_by_name_takes_neither_a_marked_backup_nor_an_older_one() {
+    let (_folder, repo) = repository().await;
+    let mut made = vec![];
+    for unix_ms in [1000, 2000, 3000] {
+        made.push(back_up(&repo, DISK, "vm1", unix_ms).await);
+    }
+    let [first, second, newest] = &made[..] else { panic!() };
+    let to_restore = async |text: &str| repo.resolve_to_restore(text, &Asker::default()).await;
+    repo.mark_damaged(&second.key()).await;
+    assert_eq!(to_restore("vm1").await.expect("the newest has no mark"), *newest);
+
+    repo.mark_damaged(&newest.key()).await;
+    for name in ["vm1", "vm1@s", DISK] {
+        let error = to_restore(name).await.expect_err("it is marked");
+        let text = chain(&error);
+        assert_eq!(error.kind, RepoErrorKind::Corrupt);
+        let older = format!("data of 1970-01-01T00:00:01Z, name the backup {}", first.id);
+        assert!(text.contains(&older) && text.ends_with(&newest.id.to_string()), "{text}");
+    }
+    assert_eq!(to_restore(&newest.id.to_string()).await.expect("marks can be forged"), *newest);
+    assert_eq!(repo.find("vm1").await.expect("to verify or show it"), *newest);
+
+    repo.mark_damaged(&first.key()).await;
+    let text = chain(&to_restore("vm1").await.expect_err("all are marked"));
+    assert!(text.contains("there is no older backup without a mark"), "{text}");
+}

@@ -180,6 +180,14 @@ fn a_damaged_backup_is_not_the_last_good_one() {
         let error = find();
         assert_eq!(last_good(&cluster, "vm"), good, "after: {error}");
     }
+    for error in [
+        by_hand(&format!("backup restore vm copy {repo}")),
+        by_hand(&format!("backup export vm copy.raw {repo}")),
+        watch(cluster.queue(&["backup", "restore", "vm", "copy", "--lazy"])),
+    ] {
+        assert!(error.contains(&format!("name the backup {good} instead")), "{error}");
+    }
+    ogee(&cluster, &format!("backup restore {good} copy {repo}"));
     let unreadable = back_up();
     std::fs::write(cluster.path("repo/index").join(&unreadable), "corruption").expect("written");
     ogee(&cluster, &format!("backup rm {unreadable} {repo}"));
