@@ -148,7 +148,10 @@ impl Repositories {
         r: mds::RepositoryAccess,
     ) -> Result<mds::Empty> {
         let (spec, secrets) = checked(r)?;
-        self.change(id, RepositoryCommand::Add { spec, secrets }).await
+        let name = spec.name.clone();
+        let added = self.change(id, RepositoryCommand::Add { spec, secrets }).await?;
+        self.leases.repository_added(&name);
+        Ok(added)
     }
 
     pub(crate) async fn set_repository(

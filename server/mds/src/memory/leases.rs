@@ -50,6 +50,16 @@ impl Leases {
         offers.extend(repositories.iter().map(|name| (name.clone(), clock::now())));
     }
 
+    /// Notes that the cluster has a new repository. Idle workers need a few seconds to hear of it
+    /// and to ask for its tasks, and must not be reported as lacking it meanwhile.
+    pub(crate) fn repository_added(&self, name: &str) {
+        let offers = &mut self.0.lock().offers;
+        // Every idle worker asks for the tasks that need no repository.
+        if offers.get("").is_some_and(|at| at.elapsed() < SERVICE_TASK_LEASE) {
+            offers.insert(name.to_owned(), clock::now());
+        }
+    }
+
     /// What a queued task of this repository waits for, unless a worker is about to take it.
     pub(crate) fn waits_for(&self, repository: &str) -> Option<String> {
         let state = self.0.lock();

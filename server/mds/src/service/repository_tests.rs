@@ -209,3 +209,31 @@ async fn a_snapclone_with_the_wrong_key_gets_a_task_only_if_no_other_has_the_rig
     report(&s, 2, "main", "wrong key").await;
     assert!(takes(1).await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_snapclone_gets_time_to_hear_of_a_new_repository() {
+    let s = service(|_| ());
+    let waits_for = async |name: &str| {
+        let shown = s.stat_policy(admin(m::PolicyRequest { name: name.into() })).await;
+        shown.unwrap().into_inner().waits_for
+    };
+    let add_with_policy = async |name: &str| {
+        let access =
+            m::RepositoryAccess { spec: Some(spec(name)), secrets: Some(secrets()), revision: 0 };
+        s.add_repository(admin(access)).await.unwrap();
+        let spec = m::PolicySpec { repository: name.into(), ..policy(name) };
+        s.create_policy(admin(spec)).await.unwrap();
+    };
+    let ask_for_a_task = async || {
+        let request = m::TakeServiceTaskRequest { owner: 1, ..Default::default() };
+        s.take_service_task(from("service:x", request)).await.unwrap();
+    };
+    add_with_policy("early").await;
+    assert!(waits_for("early").await.contains("none runs"));
+    ask_for_a_task().await;
+    add_with_policy("new").await;
+    assert_eq!(waits_for("new").await, "");
+    tokio::time::sleep(crate::limits::SERVICE_TASK_LEASE).await;
+    ask_for_a_task().await;
+    assert!(waits_for("new").await.contains("a snapclone with repository"));
+}
