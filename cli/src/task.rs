@@ -152,6 +152,7 @@ pub(crate) async fn run(context: &Context, command: TaskCommand) -> Result<()> {
 pub(crate) async fn leave(context: &Context, work: &Work, repository: String) -> Result<()> {
     let mds = context.mds()?;
     let view = make(&mds, work, repository).await?;
+    crate::repo::warn_if_unknown(context, &mds, &view.repository).await;
     context
         .out
         .result(&view, |v| format!("task {0} is {1}; see: ogee task watch {0}", v.task, state(v)))

@@ -184,9 +184,11 @@ async fn update(
     Ok(mds.update_policy(request).await.context(format!("change policy {}", old.spec.name))?.into())
 }
 
-/// Also warns if the policy covers nothing, which is most often a typing error.
+/// Also warns if the policy covers nothing or has an unknown repository. Both are most often typing
+/// errors.
 async fn show_changed(context: &Context, mds: &Mds, policy: PolicyInfo) -> Result<()> {
     context.out.result(&policy, text::policy)?;
+    crate::repo::warn_if_unknown(context, mds, &policy.spec.repository).await;
     if context.out.json || policy.spec.filter.is_none() {
         return Ok(());
     }

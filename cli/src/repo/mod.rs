@@ -118,6 +118,21 @@ pub(crate) async fn list(mds: &Mds) -> Result<Vec<m::ListedRepository>> {
     Ok(mds.list_repositories().await.context("list repositories")?.repositories)
 }
 
+/// Warns that a new task or policy cannot run. The MDS accepts an unknown name only while it knows
+/// of neither a repository nor a snapclone, whose configuration might define that name.
+pub(crate) async fn warn_if_unknown(context: &Context, mds: &Mds, name: &str) {
+    // With --json there are no warnings, so the call would be wasted.
+    if context.out.json || name.is_empty() {
+        return;
+    }
+    if list(mds).await.is_ok_and(|known| known.iter().all(|it| it.name != name)) {
+        context.out.warn(&format!(
+            "the cluster has no repository {name:?}, so this waits until you add it (ogee repo add \
+             --help), or start a snapclone whose configuration defines it"
+        ));
+    }
+}
+
 async fn find(mds: &Mds, name: &str) -> Result<m::ListedRepository> {
     let found = list(mds).await?.into_iter().find(|repository| repository.name == name);
     found.ok_or_else(|| {

@@ -208,3 +208,23 @@ fn after_a_recovery_of_the_metadata_status_asks_for_the_saved_file() {
     drop(snapclone);
     cluster.shut_down().expect("a clean shutdown");
 }
+
+#[test]
+#[ignore = "system test"]
+fn a_cluster_without_repositories_says_that_it_does_not_know_a_name() {
+    let cluster = crate::support::start("no-repository", 1);
+    ogee(&cluster, "volume create vm --size 1M");
+    let warnings = |policy: &str| {
+        let create = format!("policy create {policy} --all --at 02:00 --keep last=1 --repo main");
+        [&create, "backup create vm --repo main --background"].map(|line| {
+            let done = cluster.run(&words(line));
+            assert!(done.status.success(), "{line}: {done:?}");
+            String::from_utf8_lossy(&done.stderr).contains("has no repository \"main\"")
+        })
+    };
+    assert_eq!(warnings("before"), [true; 2]);
+    let add = format!("repo add main {} --no-encryption", cluster.repo_url());
+    assert!(cluster.run(&words(&add)).status.success());
+    assert_eq!(warnings("after"), [false; 2]);
+    cluster.shut_down().expect("a clean shutdown");
+}
