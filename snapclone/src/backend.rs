@@ -590,6 +590,10 @@ impl RepoLocation {
             return absolute
                 .ok_or_else(|| bad(&self.url, "the path must be absolute: file:///folder"));
         }
+        if self.url.starts_with('/') {
+            let url = std::io::Error::other(format!("file://{}", self.url));
+            return Err(bad(&self.url, "give a folder as a URL").because(url));
+        }
         let wanted = "expected file:///folder or s3://bucket/prefix";
         let rest = self.url.strip_prefix("s3://").ok_or_else(|| bad(&self.url, wanted))?;
         let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));

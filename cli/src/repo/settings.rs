@@ -6,7 +6,7 @@ use crate::Result;
 use crate::backup::repo_args::repo_failed;
 use clap::Args;
 use ogee_cli_support::fail::{self, OnFile};
-use ogee_snapclone::RepoLocation;
+use ogee_snapclone::{RepoErrorKind, RepoLocation};
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, Clone, Args)]
@@ -88,7 +88,11 @@ impl Settings {
         if names_source || self.default_credentials || needs_credentials {
             let advice = "to give credentials, use --credentials FILE or set AWS_ACCESS_KEY_ID and \
                           AWS_SECRET_ACCESS_KEY";
-            location.load_s3_keys().await.map_err(|e| repo_failed(e).with_advice(advice))?;
+            location.load_s3_keys().await.map_err(|error| match error.kind {
+                // The URL or an option is invalid, which credentials would not change.
+                RepoErrorKind::Unusable => repo_failed(error),
+                _ => repo_failed(error).with_advice(advice),
+            })?;
         }
         Ok(location)
     }
@@ -107,4 +111,31 @@ fn without_secrets(location: RepoLocation) -> Result<RepoLocation> {
         s3_keys: None,
         ..location
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::{Command, FromArgMatches};
+
+    async fn refusal(url: &str, options: &[&str]) -> String {
+        let command = Settings::augment_args(Command::new("add").no_binary_name(true));
+        let settings = Settings::from_arg_matches(&command.get_matches_from(options)).unwrap();
+        let location = RepoLocation { url: url.to_owned(), ..RepoLocation::default() };
+        settings.apply(location, false, true).await.unwrap_err().chain()
+    }
+
+    #[tokio::test]
+    async fn only_a_bucket_gets_advice_about_credentials() {
+        assert_eq!(
+            refusal("/srv/b", &[]).await,
+            "use /srv/b: give a folder as a URL: file:///srv/b"
+        );
+        for url in ["srv/b", "file://srv/b", "https://example.org/b"] {
+            let text = refusal(url, &[]).await;
+            assert!(text.contains("file:///folder") && !text.contains("credentials"), "{text}");
+        }
+        let text = refusal("s3://bucket", &["--credentials", "/nonexistent"]).await;
+        assert!(text.contains("AWS_ACCESS_KEY_ID"), "{text}");
+    }
 }
