@@ -171,8 +171,11 @@ pub(crate) struct CreateArgs {
     #[arg(value_parser = VolumePath::parse)]
     volume: VolumePath,
     /// Size, for example 64G; rounded up to a sector
-    #[arg(short, long, value_parser = volume_size)]
-    size: u64,
+    #[arg(short, long, value_parser = volume_size, required_unless_present = "bare_size")]
+    size: Option<u64>,
+    /// The same as --size
+    #[arg(value_name = "SIZE", value_parser = volume_size, conflicts_with = "size")]
+    bare_size: Option<u64>,
     /// The pool of chunkservers that holds it
     #[arg(long, value_parser = names::plain, default_value = "default")]
     pool: String,
@@ -368,7 +371,8 @@ async fn create(client: &Client, out: Output, args: CreateArgs) -> Result<()> {
         .limits(args.limits.changes())
         .labels(args.label)
         .exist_ok(args.exist_ok);
-    let size = args.size.next_multiple_of(args.sector_size.into());
+    let size = args.size.or(args.bare_size).expect("the parser requires one of them");
+    let size = size.next_multiple_of(args.sector_size.into());
     let volume = client.create_volume(args.volume.as_str(), size, &options).await?;
     let size = ByteLen(volume.size_bytes);
     out.result(&volume, |v| {

@@ -227,6 +227,7 @@ mod tests {
         for line in [
             "ogee volume list",
             "ogee vol create a -s 1G",
+            "ogee volume create a 8M",
             "ogee volume info a",
             "ogee dev stop",
             "ogee trash recover a",
