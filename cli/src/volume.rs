@@ -516,9 +516,9 @@ pub(crate) fn describe(v: &VolumeInfo) -> String {
         Some((to, task)) => format!("{}, moving to {to}: ogee task watch {task}", v.pool),
         None => v.pool.clone(),
     };
-    let backup = match v.backup.as_str() {
+    let lazy_restore = match v.backup.as_str() {
         "" => "-".to_owned(),
-        id => format!("depends on {id} of {}, until its hydrate task is done", v.backup_repository),
+        id => format!("depends on backup {id} in {}, until it is hydrated", v.backup_repository),
     };
     fields(&[
         ("name", v.path.clone()),
@@ -540,7 +540,7 @@ pub(crate) fn describe(v: &VolumeInfo) -> String {
         ("origin", or_dash(v.origin.as_ref())),
         ("layers below", v.depth.to_string()),
         ("flatten", flatten),
-        ("backup", backup),
+        ("lazy restore", lazy_restore),
         ("segments", format!("{} placed (1 GiB each)", v.allocated_segments)),
         ("owner", or_dash(v.owner.as_ref())),
         ("attached", attached),

@@ -6,17 +6,20 @@
 use crate::Result;
 use crate::connect::Context;
 use crate::open::{close_volume, open_stored};
-use crate::output::{Progress, fields};
+use crate::output::{Progress, date, fields};
 use crate::sdk_error::io_failed;
 use crate::trash::describe_time;
 use crate::volume::describe;
 use clap::Args;
 use ogee_cli_support::duration;
+use ogee_cli_support::fail::ErrorContext;
 use ogee_cli_support::lookup::stat;
 use ogee_client::{BlockDevice, OpenMode, VolumeSpace};
 use ogee_common::limits::SEGMENT_BYTES;
-use ogee_common::name::VolumePath;
+use ogee_common::name::{VolumePath, id_text};
 use ogee_common::size::ByteLen;
+use ogee_proto::mds as m;
+use ogee_reports::policies::{LastBackupView, ProtectionView};
 use ogee_reports::space::SpaceView;
 use ogee_sdk::{Client, VolumeInfo};
 use serde::Serialize;
@@ -50,10 +53,13 @@ struct InfoView {
     /// Why the data was not counted.
     #[serde(skip_serializing_if = "Option::is_none")]
     space_error: Option<String>,
+    /// The newest good backup that the cluster knows of, by a policy or on request.
+    last_backup: Option<LastBackupView>,
 }
 
 pub(crate) async fn info(context: &Context, client: &Client, args: &InfoArgs) -> Result<()> {
     let found = client.volume(args.volume.as_str()).await?;
+    let backup = last_backup(context, found.id).await;
     let space = match args.space_timeout {
         0 => Err("not requested".to_owned()),
         seconds => {
@@ -65,6 +71,7 @@ pub(crate) async fn info(context: &Context, client: &Client, args: &InfoArgs) ->
     };
     let view = InfoView {
         volume: found,
+        last_backup: backup.as_ref().ok().cloned().flatten(),
         data_bytes: space.as_ref().ok().map(|space| space.data_bytes),
         own_bytes: space.as_ref().ok().map(|space| space.own_bytes),
         space_error: space.err(),
@@ -73,9 +80,27 @@ pub(crate) async fn info(context: &Context, client: &Client, args: &InfoArgs) ->
     context.out.result(&view, |view| {
         let trash = describe_time(view.volume.trash_hours);
         let space = crate::space::describe(view.space.as_ref());
-        let more = fields(&[("trash time", trash), ("data", data_text(view)), ("space", space)]);
+        let last_backup = match &backup {
+            Ok(None) => "-".to_owned(),
+            Ok(Some(LastBackupView { repository, backup, snapshot_unix_ms })) => {
+                format!("{}, {backup} in {repository}", date(*snapshot_unix_ms))
+            }
+            Err(error) => format!("unknown: {}", error.chain()),
+        };
+        let more = fields(&[
+            ("last backup", last_backup),
+            ("trash time", trash),
+            ("data", data_text(view)),
+            ("space", space),
+        ]);
         format!("{}\n{more}", describe(&view.volume))
     })
+}
+
+async fn last_backup(context: &Context, volume: u64) -> Result<Option<LastBackupView>> {
+    let request = m::ListProtectionRequest { path: id_text(volume), ..Default::default() };
+    let mut list = context.mds()?.list_protection(request).await.context("ask the MDS")?;
+    Ok(list.volumes.pop().and_then(|found| ProtectionView::from(found).last_backup))
 }
 
 pub(crate) async fn count(context: &Context, path: &VolumePath) -> Result<VolumeSpace> {

@@ -154,6 +154,9 @@ fn a_damaged_backup_is_not_the_last_good_one() {
         last_good(&cluster, "vm").as_str().expect("an id").to_owned()
     };
     let good = back_up();
+    let shown = String::from_utf8(cluster.run(&["volume", "show", "vm"]).stdout).expect("text");
+    let has_it = |line: &str| line.starts_with("last backup") && line.contains(&good);
+    assert!(shown.lines().any(has_it), "a backup on request counts: {shown}");
     ogee(&cluster, "volume bench vm --rw write --runtime 1");
     let snapclone = cluster.snapclone();
     let blocks = std::fs::read_dir(cluster.path("repo/blocks").join(back_up())).expect("listed");
