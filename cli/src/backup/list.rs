@@ -65,23 +65,29 @@ pub(crate) async fn ls(context: &Context, args: &LsArgs) -> Result<()> {
         newest(&repo, args.volume.as_deref(), limit, asker).await
     })
     .await?;
-    context.out.result(&backups, |list| {
-        let rows = table(list)
-            .column("BACKUP", |b| &b.backup)
-            .column("VOLUME", |b| &b.volume)
-            .column("DISK", |b| &b.disk)
-            .column("TAKEN", |b| date(b.snapshot_unix_ms))
-            .column("SIZE", |b| ByteLen(b.size_bytes))
-            .column("DATA", |b| ByteLen(b.data_bytes))
-            .column("STORED", |b| ByteLen(b.stored_bytes))
-            .column("STATE", state)
-            .column("SNAPSHOT", |b| &b.snapshot)
-            .counted("backup");
-        let older = if has_older { "; for older ones, name a volume or use --all" } else { "" };
-        let keys: BTreeSet<_> = list.iter().filter_map(needed_key).collect();
-        let keys: String = keys.iter().flat_map(|key| ["\nsome need key ", key]).collect();
-        format!("{rows}{older}{keys}")
-    })
+    context.out.result(&backups, |list| listing(list, has_older))
+}
+
+fn listing(list: &[BackupView], has_older: bool) -> String {
+    let rows = table(list)
+        .column("BACKUP", |b| &b.backup)
+        .column("VOLUME", |b| &b.volume)
+        .column("DISK", |b| &b.disk)
+        .column("TAKEN", |b| date(b.snapshot_unix_ms))
+        .column("SIZE", |b| ByteLen(b.size_bytes))
+        .column("DATA", |b| ByteLen(b.data_bytes))
+        .column("STORED", |b| ByteLen(b.stored_bytes))
+        .column("STATE", |b| format!("{}{}", state(b), if b.only_parent { ", parent" } else { "" }))
+        .column("SNAPSHOT", |b| &b.snapshot)
+        .counted("backup");
+    let older = if has_older { "; for older ones, name a volume or use --all" } else { "" };
+    let parents = match list.iter().any(|backup| backup.only_parent) {
+        true => "\na parent is a snapshot that was backed up only because its clones were",
+        false => "",
+    };
+    let keys: BTreeSet<_> = list.iter().filter_map(needed_key).collect();
+    let keys: String = keys.iter().flat_map(|key| ["\nsome need key ", key]).collect();
+    format!("{rows}{older}{parents}{keys}")
 }
 
 /// The newest `limit` backups, oldest first, and whether there are older ones. Reads them in
@@ -179,4 +185,19 @@ pub(crate) async fn verify(context: &Context, args: &VerifyArgs) -> Result<()> {
     let whole = if args.sample == 1 { "is whole" } else { "shows no damage" };
     let read = ByteLen(report.bytes);
     context.out.result(&result, |_| format!("backup {} {whole}: {read} read", index.id))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listing_marks_the_backups_that_were_made_only_for_clones() {
+        let backups =
+            [true, false].map(|only_parent| BackupView { only_parent, ..Default::default() });
+        let text = listing(&backups, false);
+        let marked = text.lines().skip(1).take(2).map(|row| row.contains("ok, parent"));
+        assert!(marked.eq([true, false]), "{text}");
+        assert!(!listing(&backups[1..], false).contains("parent"));
+    }
 }
