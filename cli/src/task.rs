@@ -4,7 +4,7 @@
 
 use crate::Result;
 use crate::connect::{Context, Mds};
-use crate::output::{Progress, counted, date, shortened, table};
+use crate::output::{Progress, counted, date, joined, or_dash, shortened, table};
 use clap::{Args, Subcommand};
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::work::Poller;
@@ -91,29 +91,55 @@ fn state(task: &TaskView) -> String {
     }
 }
 
-/// A result with one line for each field, and sizes in readable units.
-fn result_lines(result: &Value) -> String {
-    let fields = || result.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
-    let label = |name: &str| name.trim_end_matches("_bytes").replace('_', " ");
-    let width = fields().map(|(name, _)| label(name).len()).max().unwrap_or(0);
-    let mut lines = String::new();
-    for (name, value) in fields() {
-        let shown = match (value.as_str(), value.as_u64()) {
+/// The fields of an object as labels and values, with sizes in readable units. The fields of a
+/// nested object follow with its label as their prefix.
+fn labelled(prefix: &str, object: &Value) -> Vec<(String, String)> {
+    let mut found = vec![];
+    for (name, value) in object.as_object().into_iter().flatten() {
+        let label = format!("{prefix}{}", name.trim_end_matches("_bytes").replace('_', " "));
+        let plain = |value: &Value| match (value.as_str(), value.as_u64()) {
             (Some(text), _) => text.to_owned(),
             (_, Some(bytes)) if name.ends_with("bytes") => ByteLen(bytes).to_string(),
             _ => value.to_string(),
         };
-        lines += &format!("\n  {:width$}  {shown}", label(name));
+        match value {
+            Value::Null => {}
+            Value::Object(_) => found.extend(labelled(&format!("{label} "), value)),
+            Value::Array(list) if list.iter().any(Value::is_object) => {
+                for (number, item) in (1..).zip(list) {
+                    found.extend(labelled(&format!("{label} {number} "), item));
+                }
+            }
+            Value::Array(list) => found.push((label, joined(list.iter().map(plain), ", "))),
+            _ => found.push((label, plain(value))),
+        }
     }
-    lines
+    found
+}
+
+/// An indented line for each field of an object. Each begins with a line break.
+fn field_lines(object: &Value) -> String {
+    let mut fields = labelled("", object);
+    fields.retain(|(_, value)| !value.is_empty());
+    let width = fields.iter().map(|(label, _)| label.len()).max().unwrap_or(0);
+    joined(fields.iter().map(|(label, value)| format!("\n  {label:width$}  {value}")), "")
+}
+
+/// A heading of `task show` with a message beside it, or with the fields of an object below it.
+fn section(heading: &str, value: &Value) -> String {
+    match field_lines(value) {
+        none if none.is_empty() => {
+            let message = value.as_str().filter(|text| !text.is_empty());
+            format!("{heading:11} {}", or_dash(message))
+        }
+        lines => format!("{heading}{lines}"),
+    }
 }
 
 fn text(task: &TaskView) -> String {
-    let result = match &task.result {
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    };
-    let TaskView { task: id, kind, repository, arguments, .. } = task;
+    let arguments = section("arguments", &task.arguments);
+    let result = section("result", &task.result);
+    let TaskView { task: id, kind, repository, .. } = task;
     let state = state(task);
     let owner = if task.owner.is_empty() { "-" } else { &task.owner };
     let taken = counted(task.takes, "time");
@@ -123,9 +149,9 @@ fn text(task: &TaskView) -> String {
     let [created, started, ended] =
         [task.created_unix_ms, task.started_unix_ms, task.ended_unix_ms].map(date);
     format!(
-        "task        {id}\nkind        {kind}\nrepository  {repository}\narguments   {arguments}\n\
+        "task        {id}\nkind        {kind}\nrepository  {repository}\n{arguments}\n\
          state       {state}\nowner       {owner}, taken {taken}\nprogress    {done} of {total}\n\
-         created     {created}\nstarted     {started}\nended       {ended}\nresult      {result}"
+         created     {created}\nstarted     {started}\nended       {ended}\n{result}"
     )
 }
 
@@ -259,7 +285,7 @@ async fn watch(context: &Context, mds: &Mds, id: u64) -> Result<()> {
     let view = wait(context, mds, id, "task").await?;
     match view.state {
         TaskState::Done => {
-            context.out.result(&view, |v| format!("task {id} is done{}", result_lines(&v.result)))
+            context.out.result(&view, |v| format!("task {id} is done{}", field_lines(&v.result)))
         }
         TaskState::Cancelled => Err(fail::conflict(format!("task {id} was cancelled"))),
         _ => Err(fail::failure(format!("task {id} failed: {}", why(&view)))),
@@ -291,6 +317,22 @@ mod tests {
     fn a_result_is_shown_as_aligned_fields_with_units() {
         let result = serde_json::json!({"backup": "29", "blocks_kept": 2048, "size_bytes": 2048});
         let lines = "\n  backup       29\n  blocks kept  2048\n  size         2 KiB";
-        assert_eq!(result_lines(&result), lines);
+        assert_eq!(field_lines(&result), lines);
+    }
+
+    #[test]
+    fn a_task_is_shown_without_json() {
+        let show = |result| {
+            let arguments = serde_json::json!({"volumes": ["a", "b"], "pool": ""});
+            text(&TaskView { arguments, result, ..m::ServiceTask::default().into() })
+        };
+        let shown = show(serde_json::json!({
+            "backups": [{"backup": "29"}], "collected": {"freed_bytes": 2048},
+        }));
+        assert!(shown.contains("\narguments\n  volumes  a, b\nstate "), "{shown}");
+        let result = "\nresult\n  backups 1 backup  29\n  collected freed   2 KiB";
+        assert!(shown.ends_with(result), "{shown}");
+        assert!(show("it broke".into()).ends_with("\nresult      it broke"));
+        assert!(show("".into()).ends_with("\nresult      -"));
     }
 }
