@@ -151,7 +151,11 @@ impl Service {
                 daemon.owner,
             );
             background.spawn(async { match mirrors.await {} });
-            background.spawn(report_jobs(daemon.cluster.clone(), daemon.metrics.clone()));
+            background.spawn(report_jobs(
+                daemon.cluster.clone(),
+                daemon.metrics.clone(),
+                daemon.owner,
+            ));
             tracing::info!(target: "controlpath", owner = daemon.owner, "snapclone serves");
             notify_ready();
             LocalSet::new().run_until(daemon.clone().serve(shutdown)).await;
@@ -363,12 +367,13 @@ fn host_name() -> String {
 }
 
 /// Tells the MDS of failing jobs and damaged backups, while there are any. Runs until dropped.
-async fn report_jobs(cluster: Cluster, metrics: Arc<ServiceMetrics>) {
-    let daemon = format!("snapclone {} on {}", std::process::id(), host_name());
+async fn report_jobs(cluster: Cluster, metrics: Arc<ServiceMetrics>, instance: u64) {
+    let daemon = format!("snapclone on {}", host_name());
     loop {
         tokio::time::sleep(CLIENT_REPORT_INTERVAL).await;
         let report = m::JobsReport {
             daemon: daemon.clone(),
+            instance,
             failing_jobs: metrics.jobs.failing(),
             damaged_backups: metrics.damaged.lock().values().flatten().cloned().collect(),
         };

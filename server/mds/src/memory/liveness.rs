@@ -143,7 +143,7 @@ struct LivenessState {
     /// Only of chunkservers that have any.
     bad_rows: BTreeMap<ChunkserverId, Vec<BadRow>>,
     /// The last report of each snapclone that has failing jobs or damaged backups.
-    service_jobs: BTreeMap<String, (Instant, JobsReport)>,
+    service_jobs: BTreeMap<u64, (Instant, JobsReport)>,
     /// Start of each chunkserver's unbroken run of healthy heartbeats.
     steady: HashMap<ChunkserverId, Instant>,
     /// Chunkservers whose address another one has taken. They count as down without a timeout.
@@ -412,7 +412,7 @@ impl Liveness {
     }
 
     pub(crate) fn note_service_jobs(&self, report: JobsReport) {
-        self.0.lock().service_jobs.insert(report.daemon.clone(), (clock::now(), report));
+        self.0.lock().service_jobs.insert(report.instance, (clock::now(), report));
     }
 
     pub(crate) fn service_reports(&self) -> Vec<JobsReport> {

@@ -254,6 +254,24 @@ async fn a_failing_job_shows_in_status_and_starves_no_other_job_or_item() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn snapclones_of_one_host_neither_hide_nor_repeat_each_others_failing_jobs() {
+    use ogee_proto::mds::{FailingJob, JobsReport};
+    let (subjects, _) = service(TestMachine::with_pool(1));
+    for (instance, jobs) in [(1, ["both", "first"]), (2, ["both", "second"])] {
+        let job = |name: &str| FailingJob { name: name.into(), ..Default::default() };
+        let failing_jobs = jobs.map(job).into();
+        let report =
+            JobsReport { daemon: "x".into(), instance, failing_jobs, ..Default::default() };
+        subjects.health.report_jobs(report).await.expect("report");
+    }
+    let problems = subjects.health.cluster_status().await.expect("status").problems;
+    for job in ["both", "first", "second"] {
+        let subject = format!("job {job} of x");
+        assert_eq!(problems.iter().filter(|p| p.text.contains(&subject)).count(), 1, "{job}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn io_waits_where_nobody_leads_though_all_are_up() {
     let (subjects, _) = service(TestMachine::with_pool(2));
     let stopped = || {

@@ -172,6 +172,9 @@ fn a_host_with_the_wrong_key_is_reported_and_gets_no_task() {
     assert!(!changed.status.success() && has(&changed.stderr, "wrong key"), "{changed:?}");
     cluster.fails(&words("repo set main --key-file own.key --save saved.toml"), 2);
     wait_for_status(&cluster, "wrong key", true);
+    // Notifications recognise a problem by its subject, so that must survive a restart.
+    let problems = ogee(&cluster, "status")["problems"].to_string();
+    assert!(problems.contains("job repository-main of snapclone on "), "{problems}");
     write_private(&own_key, &right);
     wait_for_status(&cluster, "wrong key", false);
     wait_for_hosts(&cluster, &["ok", "ok"]);

@@ -555,8 +555,12 @@ impl HealthFacts {
         let what = "unknown to the metadata and kept (ogee admin orphans)";
         check(ProblemKind::Orphans, self.orphans, "replica is", "replicas are", what);
         let mut damaged: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        // The snapclones of one host have the same name, and so has one that has just restarted.
+        let mut seen = BTreeSet::new();
         for report in &self.service_reports {
-            found.extend(report.failing_jobs.iter().map(|job| job_problem(&report.daemon, job)));
+            let daemon = &report.daemon;
+            let jobs = report.failing_jobs.iter().filter(|job| seen.insert((daemon, &job.name)));
+            found.extend(jobs.map(|job| job_problem(daemon, job)));
             for backup in &report.damaged_backups {
                 damaged.entry(&backup.repository).or_default().insert(&backup.backup);
             }
