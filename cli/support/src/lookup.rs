@@ -2,10 +2,12 @@
 
 use crate::error::CliError;
 use crate::fail::ErrorContext;
-use crate::open::open_volume;
+use crate::sdk_error::call_failed;
 use ogee_client::{Cluster, MdsClient, OpenMode, SnapshotPosition, Volume};
 use ogee_common::id::{LayerId, VolumeSeq};
 use ogee_common::name::{VolumePath, VolumeRef, id_text};
+use ogee_host::HostError;
+use ogee_host::open::open_volume;
 use ogee_proto::mds as m;
 use std::fmt;
 
@@ -64,7 +66,15 @@ pub fn whole(path: &VolumePath) -> VolumeRef {
 
 /// Attaches a volume for writing, unless another client has it.
 pub async fn open_to_write(cluster: &Cluster, path: &VolumePath) -> Result<Volume, CliError> {
-    open_volume(cluster, &whole(path), OpenMode::ReadWrite { steal: false }).await
+    match open_volume(cluster, &whole(path), OpenMode::ReadWrite { steal: false }).await {
+        // The usual text suggests options that only the commands which serve a volume have.
+        Err(HostError::AttachedElsewhere { error, .. }) => {
+            Err(call_failed("open the volume", &error).with_advice(
+                "stop that client first; if it is gone, see: ogee volume detach --help",
+            ))
+        }
+        opened => Ok(opened?),
+    }
 }
 
 /// The snapshots of a volume.

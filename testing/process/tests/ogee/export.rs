@@ -2,6 +2,8 @@
 //! foreign formats, differences between snapshots, and disks that are nearly empty.
 
 use crate::support::{self, Cli, qemu_img, sha256};
+use ogee_client::{OpenMode, Volume};
+use ogee_common::name::VolumeRef;
 use ogee_testkit::cluster::Cluster;
 use serde_json::Value;
 use std::fs::File;
@@ -106,6 +108,18 @@ fn a_clone_is_updated_and_stays_a_clone(cluster: &Cluster, raw: &[u8]) {
             String::from_utf8(child.wait_with_output().expect("ends").stderr).expect("UTF-8");
         assert!(said.contains("has its former content") && content() == raw, "{said}");
     }
+
+    let while_attached = async {
+        let sdk = cluster.connect().await?;
+        let name = VolumeRef::parse("updated")?;
+        let guest = Volume::open(&sdk, &name, OpenMode::ReadWrite { steal: false }).await?;
+        let said = cluster.fails(&update, 4);
+        guest.detach().await?;
+        anyhow::Ok(said)
+    };
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let said = runtime.block_on(while_attached).expect("attached and detached");
+    assert!(said.contains("ogee volume detach") && !said.contains("--steal"), "{said}");
 
     assert_eq!(cluster.answer(&update)["written_bytes"], 132 << 10);
     assert!(content() == new);
