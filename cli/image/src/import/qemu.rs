@@ -80,7 +80,7 @@ impl QemuImage {
             std::path::absolute(path).on_file("find", path)?.to_string_lossy().into_owned()
         } else {
             // qemu-img inherits the descriptor.
-            format!("/proc/self/fd/{}", file.as_raw_fd())
+            format!("{DESCRIPTORS}{}", file.as_raw_fd())
         };
         let protocol = if meta.file_type().is_block_device() { "host_device" } else { "file" };
         let protocol = json!({"driver": protocol, "filename": &seen_as});
@@ -104,7 +104,10 @@ impl QemuImage {
             snapshots: vec![],
             head: vec![],
         };
-        image.describe().await?;
+        image.describe().await.map_err(|error| match allowed.references && !is_at_path {
+            true => error.followed_by(NO_FOLDER),
+            false => error,
+        })?;
         image.head = image.read_head().await?;
         Ok(image)
     }
@@ -222,6 +225,8 @@ impl QemuImage {
     fn refused(&self, stderr: &[u8]) -> CliError {
         let text = String::from_utf8_lossy(stderr).replace(&self.node, "the image");
         let text = text.replace(&self.seen_as, &self.path.display().to_string());
+        // qemu-img resolves a relative reference against the folder of `seen_as`.
+        let text = text.replace(DESCRIPTORS, "");
         let line = text.lines().rfind(|l| !l.trim().is_empty());
         let line = line.unwrap_or("qemu-img failed without a message");
         let kind =
@@ -280,6 +285,10 @@ impl QemuImage {
 
 const MERGE_CHECKPOINT: &str = "if this is a Hyper-V checkpoint (.avhdx), delete the VM's \
     checkpoints in Hyper-V, which merges them, and then import its .vhdx file";
+const NO_FOLDER: &str = "an image that is piped or compressed cannot refer to other files by \
+    relative paths; if this one does, put it uncompressed beside those files, and give its path";
+/// Where `qemu-img` finds an image that has no path.
+const DESCRIPTORS: &str = "/proc/self/fd/";
 
 pub(super) fn refers_to(path: &Path, what: &str) -> CliError {
     fail::usage(format!(

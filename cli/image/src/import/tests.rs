@@ -291,6 +291,24 @@ async fn images_of_several_files_are_read_when_the_user_allows_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs qemu-img"]
+async fn a_streamed_overlay_can_refer_only_to_absolute_paths() {
+    let allowed = SafetyOverrides { references: true, force_share: false };
+    let folder = folder();
+    let pack = |backing: &str| {
+        let create = format!("qemu-img create -q -f qcow2 -b {backing} -F raw overlay");
+        sh(folder.path(), &format!("{create}; gzip -c overlay > image"));
+    };
+    pack("disk.raw");
+    let opened = open_with(&folder.path().join("image"), ImageFormat::Auto, allowed).await;
+    let line = opened.map(drop).expect_err("it has no folder").chain();
+    assert!(line.contains("'disk.raw'") && line.contains("give its path"), "{line}");
+    assert!(!line.contains("/proc"), "{line}");
+    pack("$PWD/disk.raw");
+    assert_whole(folder.path(), allowed, "overlay", "qcow2").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs qemu-img and sfdisk"]
 async fn an_image_whose_file_is_cut_short_is_refused() {
     let convert = |options: &str| format!("qemu-img convert -f raw -O {options} disk.raw image");
