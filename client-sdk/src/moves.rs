@@ -27,6 +27,8 @@ pub struct MovePlan {
     pub room_bytes: u64,
     /// What it is a clone of, or empty.
     pub parent: String,
+    /// The same for people: a deleted parent has its last name instead of its id.
+    pub parent_name: String,
     /// Whether it will share the data of `parent` with other clones in the new pool.
     pub stays_clone: bool,
     /// The part of `copy_bytes` that is data of `parent`, at most.
@@ -55,6 +57,7 @@ impl Client {
             copy_bytes: plan.copy_bytes,
             room_bytes: plan.room_bytes,
             parent: plan.parent,
+            parent_name: plan.parent_name,
             stays_clone: plan.stays_clone,
             shared_bytes: plan.shared_bytes,
             clones: plan.clones,

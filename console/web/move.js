@@ -9,8 +9,9 @@ const { useState } = preactHooks;
 function Plan({ volume, pool }) {
   const { data: p, error } = usePoll(`${volumePath(volume.id)}/move-plan?pool=${pool}`, RARELY);
   const warnings = p && [
-    p.stays_clone && `It continues to share data with the other clones of ${p.parent}.`,
-    p.parent && !p.stays_clone && `It stops sharing data with ${p.parent}, and becomes a full copy.`,
+    p.stays_clone && `It continues to share data with the other clones of ${p.parent_name}.`,
+    p.parent && !p.stays_clone &&
+      `It stops sharing data with ${p.parent_name}, and becomes a full copy.`,
     p.clones > 0 && `The data of ${counted(p.clones, "clone")} of it stays in ${p.from_pool}.`,
     p.to_replicas < p.from_replicas && `It will have only ${counted(p.to_replicas, "replica")}.`,
   ];

@@ -53,7 +53,7 @@ pub(crate) struct MoveArgs {
 
 /// What a user may not expect of this move.
 fn notices(path: &VolumePath, plan: &m::PoolMovePlan) -> Vec<String> {
-    let m::PoolMovePlan { from_pool, to_pool, parent, .. } = plan;
+    let m::PoolMovePlan { from_pool, to_pool, parent_name: parent, .. } = plan;
     let mut lines = vec![];
     if plan.stays_clone {
         lines.push(match plan.shared_bytes {
@@ -99,7 +99,7 @@ fn show_plan(context: &Context, path: &VolumePath, plan: &m::PoolMovePlan) -> Re
         "volume": path.as_str(), "from_pool": from_pool, "to_pool": to_pool,
         "snapshots": plan.snapshots, "copy_bytes": plan.copy_bytes, "room_bytes": plan.room_bytes,
         "parent": plan.parent, "shared_bytes": plan.shared_bytes, "clones": plan.clones,
-        "stays_clone": plan.stays_clone,
+        "stays_clone": plan.stays_clone, "parent_name": plan.parent_name,
     });
     context.out.result(&view, |_| lines.join("\n"))
 }

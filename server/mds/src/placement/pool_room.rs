@@ -139,12 +139,15 @@ impl PoolRoom {
                 }
                 clones.append(&mut templates::clones_of(tx, *layer)?);
             }
+            let shown = info::volume(tx, id, &volume)?;
+            let parent_name = shown.parent_ids.map(|(_, parent)| templates::last_name(tx, parent));
             Ok(mds::PoolMovePlan {
                 volume: id.0,
                 snapshots: volume.snapshots,
                 copy_bytes: stored_bytes / u64::from(from.replicas) + shared_bytes,
                 room_bytes: self.room_bytes(tx, &to)?,
-                parent: info::volume(tx, id, &volume)?.parent,
+                parent: shown.parent,
+                parent_name: parent_name.transpose()?.unwrap_or_default(),
                 shared_bytes,
                 stays_clone,
                 descendants: vec![],

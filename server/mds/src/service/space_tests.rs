@@ -267,3 +267,17 @@ async fn a_full_leader_hands_over_and_catches_up_once_the_data_fits() {
         assert_eq!(disks.orders(2).purge_logs.len(), orders);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_plan_of_a_move_names_a_deleted_parent_as_it_was_called() {
+    let mut bench = TestMachine::with_pool(1);
+    bench.create("vms/golden", GIB).unwrap();
+    let template = bench.snapshot("vms/golden", Some("v1"), Consistency::Detached).unwrap();
+    bench.clone_of(&template, "web").unwrap();
+    bench.delete("vms/golden").unwrap();
+    let (subjects, _) = service_on(bench, Network::default());
+    let request =
+        mds::PoolMoveRequest { path: "web".into(), pool: "p".into(), ..Default::default() };
+    let plan = subjects.pool_moves.plan_pool_move(request).await.unwrap();
+    assert_eq!((&plan.parent[..], &plan.parent_name[..]), ("id:1@v1", "vms/golden@v1"));
+}

@@ -12,9 +12,10 @@ use crate::layers::{filled, filling, gc};
 use crate::limits::FLATTEN_DEPTH;
 use crate::pool_moves::layers_of;
 use crate::row::Counter;
+use crate::snapshots::FOR_CLONE;
 use crate::snapshots::rows::{LayerSnapshotRow, SnapshotNameRow, SnapshotRow};
 use crate::tx::Tx;
-use crate::volumes::rows::{PurgedVolumeRow, VolumeRow};
+use crate::volumes::rows::{DeletedSnapshotRow, PurgedVolumeRow, VolumeRow};
 use crate::volumes::{deletion, namespace};
 use crate::{Step, layers, pool_moves};
 use ogee_common::id::{LayerId, PoolId, VolumeId, VolumeSnapshotId};
@@ -173,6 +174,19 @@ pub(super) fn publish(
 
 fn last_path(tx: &Tx<'_>, volume: &VolumeRow) -> Step<String> {
     if volume.is_deleted() { Ok(volume.name.clone()) } else { namespace::path_of(tx, volume) }
+}
+
+/// Names a template for people, even if it is deleted or is a counterpart. This is no selector,
+/// because another volume may have the name by now.
+pub fn last_name(tx: &Tx<'_>, template: VolumeSnapshotId) -> Step<String> {
+    let SnapshotRow { volume, name, hidden, .. } = tx.expect(&template)?;
+    let path = last_path(tx, &tx.expect(&volume)?)?;
+    Ok(match tx.get::<DeletedSnapshotRow>(&template)? {
+        Some(in_trash) => format!("{path}@{}", in_trash.name),
+        None if !hidden => format!("{path}@{name}"),
+        None if name.starts_with(FOR_CLONE) => path,
+        None => format!("a snapshot of {path}"),
+    })
 }
 
 /// The volumes that descend from `volume` through any number of clonings, oldest first.
