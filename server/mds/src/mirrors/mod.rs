@@ -3,10 +3,10 @@
 //! | file | subject |
 //! | --- | --- |
 //! | `untrusted` | validates what comes from a peer |
-//! | `link` | what the leader remembers of one peer, and the state of a mirror that follows |
+//! | `link` | what the leader remembers about one peer, and the mirror states derived from it |
 //! | `retention` | which syncs a secondary keeps |
 //! | `steps` | notices when the wall clock steps back |
-//! | `views` | holds that memory; catalogs, listings, and the inventory for status and metrics |
+//! | `views` | that memory, catalogs, listings, and the inventory for status and metrics |
 //! | `settings` | policies and the secondary's settings |
 //! | `source` | offers syncs to a peer, and decides what it may read |
 //! | `secondary` | plans, begins and commits syncs |
@@ -34,7 +34,8 @@ use ogee_mds_machine::mirrors::commands::MirrorCommand;
 use ogee_mds_machine::mirrors::refusal::MirrorRefusal;
 use ogee_mds_machine::refusal::CommandRefusal;
 
-/// Volumes that one peer sends. Two full catalogs fit into one message.
+/// The maximum number of volumes that one peer may mirror to this site. A catalog that lists this
+/// many volumes in each direction still fits into one message.
 const SENT_MAX: u32 = 8192;
 
 impl From<MirrorRefusal> for CallError {

@@ -14,7 +14,8 @@ use ogee_proto::mds::PolicySpec;
 use std::collections::BTreeMap;
 
 impl MirrorViews {
-    /// The index rows of the policy that is called `old` now, and of what it is to become.
+    /// The `MirrorPolicyRow`s of a policy before and after a change. `old` is its current name, and
+    /// `new` is its new spec.
     fn policy_rows(
         &self,
         old: Option<&String>,
@@ -25,7 +26,8 @@ impl MirrorViews {
         Ok([old, new.transpose()?.flatten()])
     }
 
-    /// Refuses a policy that would not mirror what it seems to. `old` is its present name.
+    /// Refuses a policy that selects volumes which it could not mirror. `old` is the policy's
+    /// current name, if it exists.
     pub(crate) async fn check_policy(&self, old: Option<&String>, new: &PolicySpec) -> Result<()> {
         let [old, Some(new)] = self.policy_rows(old, Some(new))? else { return Ok(()) };
         if old.as_ref() == Some(&new) {
@@ -78,7 +80,8 @@ impl MirrorViews {
             *counts.entry(row.terms.policy.clone()).or_default() +=
                 u32::from(row.is_selected && !row.is_secondary());
         }
-        // The volumes of an inherited policy go by the name that it has at the other site.
+        // The volumes of an inherited policy record the name that the policy has at the other site,
+        // so look the count up by that name.
         let count = |row: &MirrorPolicyRow| counts.get(&row.terms.policy).copied().unwrap_or(0);
         let policies = self.core.rows::<MirrorPolicyRow>()?;
         Ok(policies.into_iter().map(|(name, row)| (name, count(&row))).collect())

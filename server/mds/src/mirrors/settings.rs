@@ -1,4 +1,4 @@
-//! What this site does with the volumes of each peer.
+//! The secondary's settings for each peer: folder, pool, retention, bandwidth and pausing.
 
 use super::command;
 use super::views::MirrorViews;
@@ -15,7 +15,7 @@ use ogee_mds_machine::volumes::namespace;
 use ogee_proto::mds;
 use std::sync::Arc;
 
-/// Changes and lists what admins have decided.
+/// Serves the calls that change and list the secondary's settings.
 pub(crate) struct MirrorSettings {
     pub(crate) core: Arc<Core>,
     pub(crate) mirror_views: Arc<MirrorViews>,
@@ -62,7 +62,8 @@ impl MirrorSettings {
         names::require((1..=SNAPSHOTS_KEPT_MAX).contains(&kept), "retention", "1 to 1,024 syncs")?;
         let is_usable = !(1..BANDWIDTH_MIN).contains(&row.bandwidth);
         names::require(is_usable, "bandwidth", "at least 1 KiB per second, or 0 for no limit")?;
-        // The first setup replaces default rules, under which nothing has been kept yet.
+        // No confirmation is needed before the first volume is mirrored, because there are no
+        // snapshots to lose yet.
         if !r.confirm && self.core.read(|tx| Ok(tx.has_under::<MirroredDiskRow>(&peer)?))? {
             let mut losses = Losses::default();
             losses.add_retention(&old.keep, &row.keep, "mirror snapshots");
@@ -70,7 +71,7 @@ impl MirrorSettings {
             losses.refuse()?;
         }
         self.core.propose(command(MirrorCommand::SetSecondary { peer, row: row.clone() })).await?;
-        // The new settings may have repaired what failed.
+        // Retry failed syncs at once, because the new settings may have fixed the cause.
         self.mirror_views.with_link(peer, |link| {
             for group in link.groups.values_mut() {
                 group.attempts = 0;

@@ -1,8 +1,8 @@
 //! The source's side: offers syncs to a peer, and decides what that peer may read.
 //!
-//! Invariants: a peer reads only the points of the volumes that are mirrored to it now, and their
-//! templates. It causes at most one snapshot of a group each second, and holds only a few. All
-//! volumes of an offer have its point.
+//! Invariants: a peer can read only the points of the volumes that are currently mirrored to it,
+//! and their templates. A peer can cause at most one snapshot of a group per second, and only a few
+//! snapshots are kept for it. All volumes of an offer are offered at the same point.
 
 use super::untrusted::{self, Holdings};
 use super::views::{MirrorRows, MirrorViews};
@@ -38,21 +38,23 @@ use ogee_proto::mds;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A point that is younger is offered again.
+/// If the latest point is younger than this, it is offered again instead of taking a new one.
 const FRESH_MS: u64 = 1000;
-/// The same for one that the peer has not fetched: it is retrying, or waits for a template.
+/// Replaces `FRESH_MS` for a point that the peer has not fetched yet, because the peer is probably
+/// retrying or is first fetching a template.
 const UNFETCHED_FRESH_MS: u64 = 60_000;
 const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The point that a sync brings.
+/// Which point to offer for a sync.
 enum Choice {
-    /// It has all writes from before `unix_ms`, which was `age_ms` before the peer asked.
+    /// An existing point. It has all writes from before `unix_ms`, which was `age_ms` before the
+    /// peer asked.
     Known {
         point: u64,
         unix_ms: u64,
         age_ms: u64,
     },
-    /// The latest one, unless one of these finds a change.
+    /// The latest point, unless one of these checks finds that a volume has been written since.
     Compare(Vec<mds::MirrorCheck>),
     New,
 }
@@ -94,7 +96,8 @@ fn choose(
     };
     let is_good = |point: &&MirrorPoint| point.health == PointHealth::Good;
     for (_, row) in members {
-        // All that began this sync must continue, or the secondary would hold two instants.
+        // Resume an interrupted sync only if all volumes that began it can continue. Otherwise the
+        // group's secondaries would end up at different points in time.
         if let Some(point) = holdings.get(&row.disk).and_then(|held| row.point(held.incoming))
             && members.iter().all(|(_, other)| match other.point(point.id) {
                 Some(own) => is_good(&own),
@@ -161,7 +164,7 @@ fn describe(
     }
     let shown = info::volume(tx, id, &volume)?;
     let options = options::of(tx, id)?;
-    // What this site has added to a name does not go back.
+    // On a failback, remove the folder and the suffix that this site added to the volume's name.
     let folder = tx.get::<SecondarySettingsRow>(&row.peer)?.unwrap_or_default().folder + "/";
     let path = shown.path.strip_prefix(&folder).filter(|_| row.is_from_peer).unwrap_or(&shown.path);
     let path = path.strip_suffix(&spare_suffix(id)).unwrap_or(path);
@@ -205,20 +208,22 @@ fn describe(
     })
 }
 
-/// The mirror of a volume, if the peer may read that now.
+/// The mirror of a volume, if the peer is currently allowed to read that volume.
 fn exposed(tx: &Tx<'_>, peer: PeerId, id: VolumeId) -> Step<Option<MirrorRow>> {
     let is_named = tx.get::<VolumeRow>(&id)?.is_some_and(|volume| !volume.is_deleted());
     Ok(tx.get::<MirrorRow>(&id)?.filter(|row| is_named && row.peer == peer && !row.is_secondary()))
 }
 
-/// The id of the snapshot that a mirrored disk has for a point. [`readable`] must still allow it.
+/// The id of a mirrored disk's snapshot for a point. The caller must still check with [`readable`]
+/// that the peer may read it.
 fn snapshot_at(tx: &Tx<'_>, peer: PeerId, disk: &str, point: u64) -> Step<u64> {
     let disk = disk.parse().map_err(|_| MirrorRefusal::NotOffered)?;
     let (_, row) = mirrors::by_disk(tx, peer, disk)?.ok_or(MirrorRefusal::NotOffered)?;
     Ok(row.point(point).ok_or(MirrorRefusal::NotOffered)?.snapshot.0)
 }
 
-/// A damaged point may be a base, because the copy then ignores it.
+/// Returns a snapshot if the peer may read it, and fails with `NotOffered` otherwise. A damaged
+/// point is accepted as a base, because the copy engine then ignores the base.
 fn readable(tx: &Tx<'_>, peer: PeerId, id: u64, is_base: bool) -> Step<mds::Snapshot> {
     let id = VolumeSnapshotId(id);
     let row: SnapshotRow = tx.get(&id)?.ok_or(MirrorRefusal::NotOffered)?;
@@ -236,7 +241,7 @@ fn readable(tx: &Tx<'_>, peer: PeerId, id: u64, is_base: bool) -> Step<mds::Snap
     if !is_point && !is_template {
         return Err(MirrorRefusal::NotOffered.into());
     }
-    // Another snapshot may take its name.
+    // Refer to the snapshot by id, because another snapshot may take its name.
     Ok(mds::Snapshot { name: id_text(id.0), ..convert::snapshot(info::snapshot(tx, id, &row)?) })
 }
 
@@ -279,7 +284,7 @@ impl MirrorSources {
         let peer = self.mirror_views.paired(r.peer).await?;
         let request = r.request.unwrap_or_default();
         let holdings = untrusted::holdings(&request)?;
-        // They are in the order of ids, so two groups cannot deadlock.
+        // Lock the volumes in the order of their ids, so that two groups cannot deadlock.
         let mut turns = vec![];
         for (id, _) in self.members(peer, request.group)? {
             turns.push(self.ops.wait(id).await);
@@ -321,7 +326,7 @@ impl MirrorSources {
         }
     }
 
-    /// Releases the points that are older than what the peer has.
+    /// Records which points the peer has received, so that older points can be deleted.
     async fn acknowledge(&self, members: &MirrorRows, holdings: &Holdings) -> Result<()> {
         let news = |(id, row): &(VolumeId, MirrorRow)| {
             base_of(row, holdings).filter(|base| !base.is_shared).map(|base| (*id, base.id))
@@ -333,7 +338,8 @@ impl MirrorSources {
         Ok(())
     }
 
-    /// If this fails halfway, the leader deletes the hidden snapshots once the locks are free.
+    /// Takes hidden snapshots of the locked volumes, and records them as a new point. If this fails
+    /// halfway, the leader deletes the hidden snapshots once the locks are released.
     async fn take_point(&self, turns: &[VolumeOpGuard]) -> Result<mds::MirrorOffer> {
         self.core.read(|tx| {
             let behind = tasks::behind_with_merges(tx)?;

@@ -7,7 +7,8 @@ use ogee_mds_machine::mirrors::clock::MirrorClockRow;
 
 /// Smaller steps are ignored, because a thread may be preempted between reading the two clocks.
 const TOLERANCE_MS: u64 = 100;
-/// The monotonic clock may run faster than the wall clock by one part in this many.
+/// Allows for clock drift: the monotonic clock may gain 1/`DRIFT_SHARE` of the elapsed time on the
+/// wall clock before that counts as a step.
 const DRIFT_SHARE: u64 = 20;
 
 /// What one leader has seen of its clocks.
@@ -37,7 +38,8 @@ impl StepDetector {
                 clock.ahead_ms += lost_ms;
             }
         }
-        // The clock went back during a restart or a change of leaders, and by at least this much.
+        // A point in the future means that the clock went back during a restart or a change of
+        // leader. The step was at least `behind_ms`, but its true size is unknown.
         let behind_ms = clock.latest_ms.saturating_sub(clock.mirror_ms(unix_ms));
         if behind_ms > TOLERANCE_MS {
             clock.ahead_ms += behind_ms + 1;

@@ -1,4 +1,5 @@
-//! Finds the volumes that a failover would leave behind, although an admin would expect them to go.
+//! Finds volumes that are not mirrored although an admin would expect them to be, and that a
+//! failover would therefore leave behind.
 
 use super::views::{MirrorViews, Selection};
 use crate::call::error::Result;
@@ -14,7 +15,7 @@ use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_proto::policy::is_below;
 use std::collections::BTreeMap;
 
-/// Commands wait while the leader reads this many volumes.
+/// How many volumes are read at a time. Metadata commands are blocked during each read.
 const VOLUMES_AT_ONCE: usize = 256;
 
 /// A volume without a mirror.
@@ -30,7 +31,7 @@ type VmKey = (Option<String>, String);
 
 struct MirroredVm {
     group: (PeerId, u64),
-    /// Its policy leaves out disks with these labels on purpose.
+    /// The VM's policy deliberately excludes disks with these labels.
     except_labels: Labels,
 }
 
@@ -41,7 +42,7 @@ fn vm_of(tx: &Tx<'_>, volume: &VolumeRow) -> Step<Option<VmKey>> {
 
 impl MirrorViews {
     /// The volumes without a mirror that are below one of `folders`, or whose VM has a disk that
-    /// this site mirrors. It reads all volumes, unless there are neither folders nor such VMs.
+    /// this site mirrors. This scans all volumes, unless `folders` is empty and no VM is mirrored.
     pub(super) async fn unmirrored(&self, folders: &[String]) -> Result<Vec<UnmirroredVolume>> {
         let vms = self.mirrored_vms().await?;
         let mut found = vec![];

@@ -16,7 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) const TROUBLES_MAX: usize = 64;
 pub(super) const UNMIRRORED_MAX: usize = 256;
-/// Each secondary stores the filter that has selected it.
+/// The maximum size of an encoded filter. There is a limit because each secondary stores the filter
+/// that selected it.
 const FILTER_BYTES_MAX: usize = 2048;
 const TEXT_CHARS_MAX: usize = 400;
 
@@ -31,7 +32,7 @@ pub(super) struct PeerCatalog {
     pub(super) unmirrored: Vec<mds::UnmirroredDisk>,
 }
 
-/// A text that is safe to print.
+/// Makes a peer's text safe to print, by replacing control characters and truncating it.
 pub(super) fn line(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(TEXT_CHARS_MAX).collect()
 }
@@ -101,7 +102,8 @@ fn volume(v: &mds::OfferedVolume) -> Result<SourceVolume> {
         ..Default::default()
     })?;
     let mut labels = names::labels(v.labels.clone())?;
-    // The end of a rehearsal deletes what has this label.
+    // Ending a rehearsal deletes every volume with this label, so a peer must not be able to set
+    // it.
     labels.remove(REHEARSAL_LABEL);
     names::at_most(TEMPLATES_MAX, "templates", v.templates.len())?;
     names::at_most(HOSTS_PER_VOLUME_MAX, "hosts", v.hosts.len())?;
@@ -134,8 +136,8 @@ fn volume(v: &mds::OfferedVolume) -> Result<SourceVolume> {
     })
 }
 
-/// `None` for a filter that is too large or invalid. The volume is mirrored all the same, but its
-/// promotion makes no policy.
+/// Decodes a peer's filter. Returns `None` if it is too large or invalid. The volume is then still
+/// mirrored, but promoting it does not create an inherited policy.
 fn filter(encoded: &[u8]) -> Option<mds::VolumeFilter> {
     let bounded = Some(encoded).filter(|bytes| bytes.len() <= FILTER_BYTES_MAX)?;
     let filter = checked_filter(mds::VolumeFilter::decoded(bounded)?, None).ok()?;
@@ -146,7 +148,7 @@ fn template(t: &mds::OfferedTemplate) -> Result<SourceTemplate> {
     Ok(SourceTemplate {
         id: disk_id(&t.id, true)?,
         disk: disk_id(&t.disk, false)?,
-        // It must not pass for one of this site's syncs.
+        // Drop a name that could be mistaken for the snapshot of one of this site's syncs.
         name: names::snapshot(&t.name).ok().filter(|name| !name.starts_with(SYNC_PREFIX)),
         size_bytes: t.size_bytes,
         snapshot: t.snapshot,

@@ -1,8 +1,8 @@
 //! Chooses the next slice that a secondary's worker compares with the source. The rows keep the
 //! progress; see [`ogee_mds_machine::mirrors::verification`].
 //!
-//! A worker compares one slice at a time for each peer. Passes that an admin has asked for come
-//! first, then those that have begun, and then the volumes whose last pass is the oldest.
+//! A worker compares one slice at a time for each peer. Passes that an admin has requested come
+//! first, then passes that are under way, and then the volumes whose last pass is the oldest.
 
 use super::link::GRACE;
 use super::untrusted::{self, PeerCatalog};
@@ -22,7 +22,8 @@ use std::time::Duration;
 
 /// From the end of one pass to the start of the next.
 const INTERVAL_MS: u64 = 7 * 86_400_000;
-/// The pause after a slice has failed, if an admin waits for it and otherwise.
+/// The delay before a failed slice is retried: short for a pass that an admin has requested, and
+/// longer for a periodic pass.
 const REQUESTED_RETRY: Duration = Duration::from_secs(2);
 const PERIODIC_RETRY: Duration = Duration::from_secs(30);
 
@@ -112,13 +113,15 @@ impl VerificationQueue {
         Some(VerifiedSlice { volume, snapshot, pass, offset, end, found })
     }
 
-    /// Why a volume's last slice has failed, and whether its slices have been failing for long.
+    /// Why a volume's last slice failed, and whether its slices have been failing for longer than
+    /// `GRACE`.
     pub(super) fn failure(&self, id: VolumeId) -> Option<(&str, bool)> {
         self.failures.get(&id).map(|it| (&it.text[..], it.latest - it.first > GRACE))
     }
 }
 
-/// What a secondary tells users and its source. It has no progress, which only the listing adds.
+/// The verification results that a secondary reports to users and to its source. The progress
+/// fields are 0, because only the listing of mirrors fills them in.
 pub(super) fn findings(row: &MirrorRow) -> Option<mds::MirrorVerification> {
     let state = &row.verification;
     row.is_secondary().then_some(mds::MirrorVerification {

@@ -1,7 +1,9 @@
-//! Shows the mirrors: to the peer as a catalog, to people as a list, and in status and metrics.
+//! Reports the state of mirrors: to the peer as a catalog, to users as a list, and in status and
+//! metrics.
 //!
-//! Invariants: the memory is locked before the rows, never after. No read of the rows covers more
-//! than one page of mirrors, because commands wait meanwhile.
+//! Invariants: the lock on the leader's memory is taken before the rows are read, never during a
+//! read. No read covers more than one page of mirrors, because metadata commands are blocked
+//! meanwhile.
 
 use super::link::{GRACE, PeerFacts, PeerLink};
 use super::steps::StepDetector;
@@ -37,7 +39,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 const MIRRORS_AT_ONCE: usize = 256;
-/// The inventory takes at most one part in this many of the time.
+/// Limits the time spent on the inventory to about 1/`INVENTORY_SHARE` of the leader's time.
 const INVENTORY_SHARE: u32 = 20;
 
 pub(super) type MirrorRows = Vec<(VolumeId, MirrorRow)>;
@@ -64,7 +66,7 @@ pub(super) struct Selection {
     pub(super) folders: Vec<String>,
     peer: Option<PeerId>,
     policy: String,
-    /// Also the templates that are partly copied. Their clones do not exist yet.
+    /// Whether to include partly copied templates, whose clones do not exist yet.
     with_templates: bool,
 }
 
@@ -73,7 +75,7 @@ impl Selection {
         Self { peer: Some(peer), ..Self::default() }
     }
 
-    /// Whether it has no condition but the peer.
+    /// Whether the selection has no condition other than the peer.
     pub(super) fn is_whole(&self) -> bool {
         self.volumes.is_empty() && self.folders.is_empty() && self.policy.is_empty()
     }
@@ -104,13 +106,15 @@ impl MirrorViews {
         work(self.memory().links.entry(peer).or_default())
     }
 
-    /// The clock for all times of mirrors. It includes a step that has only just happened.
+    /// The clock for all mirror times. It already compensates for a step of the wall clock that has
+    /// not been stored yet.
     pub(super) fn clock(&self) -> Result<MirrorClockRow> {
         let stored = self.core.read(ogee_mds_machine::mirrors::clock::of)?;
         Ok(self.memory().steps.observe(&stored, clock::now(), clock::unix_ms()))
     }
 
-    /// Checks the lead, records a step of the clock, and applies changed policies to all volumes.
+    /// Confirms that this node is the leader, stores any step of the clock, and finishes applying
+    /// changed policies to all volumes.
     pub(crate) async fn settle(&self) -> Result<()> {
         self.core.lead().await?;
         if self.core.read(|tx| Ok(tx.has_under::<PeerRow>(&())?))? {
@@ -125,8 +129,8 @@ impl MirrorViews {
         Ok(())
     }
 
-    /// Begins every call that a snapclone makes about a peer. Fails with `Denied` once it is
-    /// revoked.
+    /// The first step of every call that a snapclone makes about a peer. Fails with `Denied` if the
+    /// pairing has been revoked.
     pub(super) async fn paired(&self, peer: u64) -> Result<PeerId> {
         names::id("peer", peer)?;
         self.settle().await?;
@@ -160,7 +164,8 @@ impl MirrorViews {
             let folder = self.core.read(|tx| Ok(unless_refused(namespace::folder(tx, &parts))?))?;
             match self.core.volume_at(&path) {
                 Ok(id) => drop(selection.volumes.insert(id)),
-                // A tenant must not learn which names exist.
+                // For a tenant, treat an unknown path as an empty folder, so that the tenant cannot
+                // learn which names exist.
                 Err(_) if folder.is_some() || Caller::current().limited().is_some() => {
                     selection.folders.push(path);
                 }
@@ -170,7 +175,8 @@ impl MirrorViews {
         Ok(selection)
     }
 
-    /// Reads the page after `cursor`, and moves that on. It becomes `None` at the end.
+    /// Reads the page of mirrors after `cursor`, and advances the cursor. After the last page, the
+    /// cursor is `None`.
     fn page(&self, wanted: &Selection, cursor: &mut Option<VolumeId>) -> Result<MirrorRows> {
         let caller = Caller::current();
         self.core.read(|tx| {
@@ -217,10 +223,11 @@ impl MirrorViews {
         Ok(all)
     }
 
-    /// What a peer may know of this site.
+    /// Builds the catalog that is sent to a peer, which lists only the mirrors with that peer.
     pub(super) async fn catalog(&self, peer: PeerId) -> Result<mds::MirrorCatalog> {
         let mut rows = self.all(&Selection::of_peer(peer)).await?;
-        // A flood of new volumes must not stop the old ones. The peer reports that it has too many.
+        // Keep the oldest volumes, so that a flood of new ones does not stop their syncs. The peer
+        // reports that the limit is exceeded.
         rows.truncate(2 * SENT_MAX as usize);
         let PeerFacts { is_paused, clock, .. } = self.peer_facts(peer)?;
         Ok(self.with_link(peer, |link| {
@@ -255,7 +262,7 @@ impl MirrorViews {
         }))
     }
 
-    /// `None` if the volume has gone meanwhile.
+    /// Describes a mirror for a listing. Returns `None` if the volume has been removed meanwhile.
     pub(super) fn described(
         &self,
         peer: &PeerFacts,
@@ -319,7 +326,8 @@ impl MirrorViews {
             mirrors.extend(self.described(&self.peer_facts(row.peer)?, id, &row)?);
         }
         if Caller::current().limited().is_some() {
-            // It may name the volumes of others, and its advice is for admins.
+            // Hide the detail from tenants, because it may name other tenants' volumes and its
+            // advice is meant for admins.
             mirrors.iter_mut().for_each(|mirror| mirror.detail.clear());
         }
         Ok(mds::MirrorList { mirrors, next_after: cursor.map(|id| id.0) })
@@ -346,7 +354,8 @@ impl MirrorViews {
         self.memory().inventory.clone()
     }
 
-    /// A job of the leader.
+    /// Recomputes the summary of all mirrors for status and metrics. The leader calls this
+    /// periodically.
     pub(crate) async fn take_inventory(&self) -> Result<()> {
         self.settle().await?;
         let began = clock::now();
@@ -403,7 +412,8 @@ impl MirrorViews {
             let theirs = link.catalog.iter().flat_map(|catalog| &catalog.unmirrored);
             facts.unmirrored.extend(link.unmirrored.iter().map(|disk| disk.path.clone()));
             facts.unmirrored.extend(theirs.map(|disk| format!("{} at {}", disk.path, peer.name)));
-            // A volume that cannot even be made here has no row.
+            // Also report the peer's volumes whose secondary could not be created here. They have
+            // no row, so the loop above has missed them.
             for (disk, entry) in link.catalog.iter().flat_map(|catalog| &catalog.entries) {
                 let failure = link.groups.get(&entry.group).and_then(|it| it.failure.as_ref());
                 if let Some((why, _)) = failure.filter(|(_, since)| since.elapsed() > GRACE)
@@ -418,7 +428,7 @@ impl MirrorViews {
     }
 }
 
-/// Whether no sync runs until an admin has chosen.
+/// Whether syncs are stopped in this state until an admin decides which site is the primary.
 pub(super) const fn needs_admin(state: MirrorState) -> bool {
     use MirrorState::{Diverged, NoPrimary, SplitBrain, TwoPrimaries};
     matches!(state, TwoPrimaries | SplitBrain | Diverged | NoPrimary)

@@ -1,7 +1,7 @@
 //! Calls about policies, and the leader job that begins the runs that are due.
 //!
-//! Invariant: leaders need no coordination. Each proposes runs by its own clock, and the state
-//! machine begins one for each timer ([`ogee_mds_machine::policies::runs`]).
+//! Invariant: successive leaders need no coordination. Each proposes runs by its own clock, and the
+//! state machine begins only one run for each timer ([`ogee_mds_machine::policies::runs`]).
 
 use super::losses::Losses;
 use super::selection::{Candidate, Grouping, Selectors};
@@ -36,7 +36,7 @@ use ogee_proto::mds::{self, Empty, PolicySpec, PolicyState};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A run is not late until the next has been due for this long.
+/// A run becomes late when it is still open this long after the next run was due.
 const GRACE_MS: u64 = 10_000;
 /// A page of policies ends once it has this many bytes.
 const PAGE_BYTES: usize = 1 << 20;
@@ -45,7 +45,7 @@ const PAGE_BYTES: usize = 1 << 20;
 pub(super) struct LoadedPolicy {
     pub(super) id: PolicyId,
     pub(super) row: PolicyRow,
-    /// Those that it uses, which is none if it only mirrors. That of backups is first.
+    /// The tracks that the policy uses, with the backup track first. Empty if it only mirrors.
     pub(super) tracks: Vec<(Track, PolicyProgressRow)>,
     site: SiteTasksRow,
 }
@@ -66,7 +66,7 @@ impl LoadedPolicy {
         self.progress().find_map(|track| Some(track.failure.as_ref()?.text.clone()))
     }
 
-    /// What its oldest task waits for, or what a new one would wait for.
+    /// What the policy's oldest task is waiting for, or what a new task would have to wait for.
     fn waits_for(&self, tx: &Tx<'_>, leases: &Leases) -> Step<Option<String>> {
         if self.tracks.is_empty() {
             return Ok(None);
@@ -79,7 +79,7 @@ impl LoadedPolicy {
         })
     }
 
-    /// Why it fails or is late, if it does and that is known. For admins only.
+    /// Why the policy is failing or late, if the cause is known. The text is for admins only.
     pub(super) fn trouble(&self, tx: &Tx<'_>, leases: &Leases) -> Step<Option<String>> {
         let PolicySpec { name, repository, .. } = &self.row.spec;
         Ok(match self.state(clock::unix_ms()) {
@@ -113,11 +113,13 @@ impl LoadedPolicy {
         }
     }
 
-    /// The command that begins a run: the one that is due, or an extra one.
+    /// Builds the command that begins a run: a scheduled run if `is_due`, and otherwise a manual
+    /// one.
     fn begin_run(&self, grouping: &Grouping, is_due: bool) -> Result<PolicyCommand> {
         let timetable = Timetable::of(&self.row.spec)?;
         let timer = timetable.timer(clock::unix_ms())?;
-        // An extra run may begin just before the next is due.
+        // A manual run may begin just before a scheduled one, so its deadline is the scheduled time
+        // after that.
         let next = if is_due { timer.due_unix_ms } else { timetable.after(timer.due_unix_ms)? };
         let run = NewRun {
             timer: is_due.then_some(timer),
@@ -159,7 +161,7 @@ impl Policies {
             None => Ok(id_text(*id)),
         };
         let site_failure = site.failure.as_ref().map(|why| match Caller::current().limited() {
-            // The error may name the volumes of others.
+            // Hide the error from tenants, because it may name other tenants' volumes.
             Some(_) => "the site record was not written; ask an admin".to_owned(),
             None => format!("the site record: {why}"),
         });
@@ -214,8 +216,9 @@ impl Policies {
         self.create(id, spec).await
     }
 
-    /// A new cluster may not have all repositories of the lost one yet. Resuming checks that.
-    /// It is not paired with the lost one's peers either, so the policy does not mirror.
+    /// Recreates a policy from a lost cluster's site record, paused. The new cluster may not have
+    /// all the old repositories yet, so the repository is checked only when the policy is resumed.
+    /// The policy does not mirror, because the new cluster is not paired with the old peers.
     pub(crate) async fn restore_policy(&self, id: RequestId, r: PolicySpec) -> Result<mds::Policy> {
         self.create(id, Box::new(spec::checked(PolicySpec { paused: true, mirror: None, ..r })?))
             .await
@@ -245,7 +248,8 @@ impl Policies {
         let timer = spec::first_timer(&spec, clock::unix_ms())?;
         let policy = PolicyId(r.id);
         self.core.lead().await?;
-        // With another revision, the request is a repetition or the state machine refuses it.
+        // Skip the checks if the revision differs. The request is then either a retry that has
+        // already taken effect, or the state machine will refuse it.
         let old = self.core.row::<PolicyRow>(&policy)?.filter(|old| old.revision == r.revision);
         if let Some(old) = &old {
             self.check_repository(&spec, Some(&old.spec)).await?;
@@ -298,7 +302,8 @@ impl Policies {
         let before = Selectors::new([old].into_iter());
         let after = Selectors::new(remaining.iter().copied());
         let mut dropped = Track::both(id).map(|track| (track, vec![]));
-        // A paused policy takes no copies, and status has said so since it was paused.
+        // Removing a paused policy needs no confirmation, because it takes no snapshots or backups
+        // anyway, and `ogee status` has reported that since it was paused.
         let takes_copies = old.has_schedule() && (new.is_some() || !old.paused);
         let mut cursor = takes_copies.then_some(VolumeId(0));
         while cursor.is_some() {
@@ -371,7 +376,7 @@ impl Policies {
         self.change(id, policy.begin_run(&groupings[0], false)?).await
     }
 
-    /// The volumes of each of these policies. One pass over all volumes serves them all.
+    /// Selects the volumes of each of these policies, in a single scan of all volumes.
     async fn select(&self, policies: &[LoadedPolicy]) -> Result<Vec<Grouping>> {
         let selectors = Selectors::new(policies.iter().map(|policy| &policy.row.spec));
         let mut groupings = Vec::from_iter(policies.iter().map(|_| Grouping::default()));
@@ -405,7 +410,7 @@ impl Policies {
                     tracing::info!(target: "controlpath", policy, "a run begins");
                 }
                 Err(error) if error.is_refusal(lost_race) => {}
-                // One that fails does not hold up the others.
+                // Continue, so that one failing policy does not hold up the others.
                 Err(error) => result = Err(error),
             }
         }

@@ -61,7 +61,8 @@ impl Losses {
         }
     }
 
-    /// Notes the volumes, if any, that would no longer `benefit`, such as "be backed up".
+    /// Notes the volumes, if any, that would lose protection. `benefit` completes the phrase "would
+    /// no longer", for example with "be backed up".
     pub(crate) fn add_volumes(&mut self, paths: &[String], benefit: &str) {
         let noun = if paths.len() == 1 { "volume" } else { "volumes" };
         if !paths.is_empty() {

@@ -18,7 +18,7 @@ use ogee_proto::access::top_folder;
 use ogee_proto::mds::{PolicySpec, VolumeFilter};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Commands wait while the leader reads this many volumes.
+/// How many volumes are read at a time. Metadata commands are blocked during each read.
 const VOLUMES_AT_ONCE: usize = 256;
 
 /// What policies need to know of a volume.
@@ -60,7 +60,8 @@ impl Candidate {
         }))
     }
 
-    /// Reads the page after `cursor`, and moves that on. It becomes `None` at the end.
+    /// Reads the page of volumes after `cursor`, and advances the cursor. After the last page, the
+    /// cursor is `None`.
     pub(super) fn page(tx: &Tx<'_>, cursor: &mut Option<VolumeId>) -> Step<Vec<Self>> {
         let rows = tx.scan::<VolumeRow>(&(), cursor.as_ref(), VOLUMES_AT_ONCE)?;
         *cursor = rows.get(VOLUMES_AT_ONCE - 1).map(|(id, _)| *id);
@@ -71,17 +72,18 @@ impl Candidate {
 /// What the policies say about one volume.
 #[derive(Default)]
 pub(super) struct Coverage {
-    /// Positions in the list from which the [`Selectors`] were made.
+    /// The policies that cover the volume, as positions in the list given to [`Selectors`].
     pub(super) policies: BTreeSet<usize>,
-    /// A policy would cover it, but for a label.
+    /// Whether a policy would cover the volume if a label did not exclude it.
     pub(super) is_excluded: bool,
 }
 
-/// Finds a volume's policies without trying those of other volumes and other top folders.
+/// An index of policies by volume and by top-level folder, so that a volume is matched only against
+/// the policies that could cover it.
 #[derive(Default)]
 pub(super) struct Selectors<'a> {
     by_volume: BTreeMap<u64, Vec<usize>>,
-    /// The filters under `None` may match anywhere.
+    /// Filters under the key `None` may match in any folder.
     by_top_folder: BTreeMap<Option<&'a str>, Vec<(usize, &'a VolumeFilter)>>,
 }
 
@@ -108,7 +110,8 @@ impl<'a> Selectors<'a> {
 
     pub(super) fn coverage(&self, volume: &Candidate) -> Coverage {
         let mut coverage = Coverage::default();
-        // A backup of half a restore would count as that volume's last good one.
+        // Never cover a staging volume, because a backup of a half-restored volume would be
+        // recorded as its last good backup.
         if is_staging(&volume.path) {
             return coverage;
         }
@@ -136,7 +139,8 @@ impl<'a> Selectors<'a> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum GroupKey {
     All,
-    /// A tenant can name any VM as an owner. That must not tie its volume to those of others.
+    /// The disks of one VM. The key includes the tenant because a tenant can name any VM as its
+    /// volume's owner, and must not join another tenant's group that way.
     Vm {
         tenant: Option<String>,
         id: String,
@@ -158,8 +162,8 @@ impl Grouping {
         self.0.entry(key).or_default().push(volume.id);
     }
 
-    /// Oldest volumes first, so that templates come before their clones. A group that is too large
-    /// is split, because that is better than no backup.
+    /// The groups, oldest volumes first, so that templates come before their clones. A group that
+    /// is too large is split, because backups at different instants are better than none.
     pub(super) fn groups(&self) -> Vec<VolumeGroup> {
         let parts = self.0.values().flat_map(|group| group.chunks(SNAPSHOT_GROUP_VOLUMES_MAX));
         let mut groups: Vec<VolumeGroup> = parts.map(<[_]>::to_vec).collect();
@@ -167,7 +171,7 @@ impl Grouping {
         groups
     }
 
-    /// Says so if a group was split.
+    /// The failure to report if a group had to be split.
     pub(super) fn failure(&self) -> Option<String> {
         let split = self.0.values().find(|group| group.len() > SNAPSHOT_GROUP_VOLUMES_MAX)?;
         Some(format!(

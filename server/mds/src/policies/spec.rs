@@ -1,4 +1,5 @@
-//! Validates a policy, and works out when it is due. Pure. The time zones are part of the program.
+//! Validates a policy, and computes when it is due. This does no IO, because the time zone database
+//! is compiled into the program.
 
 use crate::call::error::{CallError, Result};
 use crate::call::names;
@@ -15,14 +16,16 @@ use ogee_proto::mds::{PolicySpec, VolumeFilter};
 const PARALLEL_DEFAULT: u32 = 4;
 const INTERVAL_SECONDS_DEFAULT: u32 = 60;
 const PARALLEL_MAX: u32 = 256;
-/// Each task reads its policy's row. Folders and labels select any number of volumes.
+/// The maximum number of volumes that a policy lists individually, because each task reads the
+/// policy's whole row. Folders and labels can select any number of volumes.
 const NAMED_VOLUMES_MAX: usize = 256;
-/// A quarter of what one volume can have, because several policies may cover it.
+/// The maximum number of snapshots that a policy keeps. It is a quarter of a volume's limit,
+/// because several policies may cover one volume.
 pub(crate) const SNAPSHOTS_KEPT_MAX: u64 = 1024;
-/// A lower limit is a forgotten unit.
+/// The lowest bandwidth limit, in bytes per second. A lower value probably lacks its unit.
 pub(crate) const BANDWIDTH_MIN: u64 = 1 << 10;
 
-/// The policy in its normal form. Fails with `InvalidArgument` or `Limit`.
+/// Validates a policy and fills in its defaults. Fails with `InvalidArgument` or `Limit`.
 pub(super) fn checked(mut spec: PolicySpec) -> Result<PolicySpec> {
     spec.name = names::path("policy name", &spec.name)?;
     let is_name = !spec.name.contains(':') && spec.name.matches('/').count() <= 1;
@@ -109,7 +112,7 @@ pub(super) fn first_timer(spec: &PolicySpec, now_unix_ms: u64) -> Result<PolicyT
     }
 }
 
-/// The times of a policy.
+/// A policy's schedule: a cron pattern in a time zone.
 pub(super) struct Timetable {
     cron: Cron,
     zone: TimeZone,
@@ -119,7 +122,8 @@ impl Timetable {
     /// Fails with `InvalidArgument`.
     pub(super) fn of(spec: &PolicySpec) -> Result<Self> {
         let zone = time_zone(&spec.zone)?;
-        // By default, "30 2,14 * * *" would lose a run when the clocks go forward.
+        // With the parser's default rule, "30 2,14 * * *" would skip a run when daylight saving
+        // time begins.
         let rule = FixedTimeRule::NoWildcard;
         let parser = CronParser::builder().year(Year::Disallowed).fixed_time_rule(rule).build();
         let is_plain = spec.cron.len() <= NAME_BYTES_MAX

@@ -27,9 +27,10 @@ const SHARE: u32 = 50;
 const PRIMARY_HOLDERS: usize = 5;
 /// The other chunkservers get a copy this many times less often.
 const OTHERS_SLOWER: u32 = 20;
-/// All of the others together get one page in this time: 7 MiB a second.
+/// The other chunkservers together may fetch one page per interval, which is 7 MiB a second.
 const PAGE_INTERVAL: Duration = Duration::from_millis(250);
-/// Copies that are kept for unfinished fetches. Beyond that, a new copy breaks a fetch.
+/// How many copies are kept for unfinished fetches. If there are more, making a new copy causes a
+/// fetch of the previous one to fail.
 const FETCHED_COPIES_MAX: usize = 4;
 /// A fetch that asks for no page in this time counts as abandoned.
 const FETCH_IDLE_MAX: Duration = Duration::from_secs(120);
@@ -43,7 +44,8 @@ pub(crate) struct Copy {
     pub(crate) pages: Vec<Bytes>,
 }
 
-/// On a thin link, a fetch takes longer than its copy stays the newest.
+/// A copy that is kept while it is being fetched. On a slow link, a newer copy may be made before
+/// the fetch has finished.
 #[derive(Debug)]
 struct FetchedCopy {
     copy: Arc<Copy>,
@@ -56,17 +58,19 @@ struct CopiesState {
     /// By id.
     fetched: HashMap<u64, FetchedCopy>,
     last: Option<Arc<Copy>>,
-    /// The caller's number for `last`. It cannot serve as the id: a retry may make another copy,
-    /// and their pages must never be mixed.
+    /// The number that the caller gave in the request for which `last` was made. It cannot serve as
+    /// the copy's id, because a retry may make another copy, and pages of two copies must never be
+    /// mixed.
     made_for: u64,
     took: Duration,
     finished: Option<Instant>,
     /// When the next chunkserver that is not a primary holder may fetch a copy.
     next_other: Option<Instant>,
     given: HashMap<ChunkserverId, Instant>,
-    /// A chunkserver has stored a copy from after this layer, and so all lower ones, were made.
+    /// The highest layer that is known to be in a copy on some chunkserver's disk. That copy also
+    /// covers all layers with lower ids.
     stored_layer: LayerId,
-    /// Newer layers that somebody waits for, each with a version that has it.
+    /// Newer layers that callers are waiting for, each with a metadata version that contains it.
     awaited_layers: HashMap<LayerId, MetadataVersion>,
 }
 
@@ -76,7 +80,8 @@ impl CopiesState {
         kept.or(self.last.as_ref()).filter(|copy| copy.id == id).cloned()
     }
 
-    /// Keeps a copy from a request for its first page until one for its last.
+    /// Tracks fetches, so that a copy is kept from the request for its first page until the request
+    /// for its last page.
     fn note_fetch(&mut self, copy: &Arc<Copy>, page: u32) {
         let asked = clock::now();
         if page == 0 && self.fetched.len() < FETCHED_COPIES_MAX {
@@ -91,7 +96,7 @@ impl CopiesState {
         self.fetched.retain(|_, f| f.fetches > 0 && f.asked.elapsed() < FETCH_IDLE_MAX);
     }
 
-    /// A chunkserver has a copy of this version on its disk.
+    /// Records that a chunkserver has stored a copy of version `has` on its disk.
     fn note_stored(&mut self, has: MetadataVersion) {
         for (layer, needed) in &self.awaited_layers {
             if (has.lead, has.revision) >= (needed.lead, needed.revision) {
@@ -115,7 +120,8 @@ pub(crate) struct Copies {
 }
 
 impl Copies {
-    /// Whether a recovery would know this layer, which exists at version `now`. If not, ask again.
+    /// Whether a chunkserver has stored a copy that contains this layer, so that a recovery would
+    /// know it. The layer exists at version `now`. If the answer is no, the caller should poll.
     pub(crate) fn have_layer(&self, layer: LayerId, now: MetadataVersion) -> bool {
         let mut state = self.state.lock();
         let is_stored = layer <= state.stored_layer;
@@ -125,10 +131,11 @@ impl Copies {
         is_stored
     }
 
-    /// The last copy, if it will do for a caller that came at version `now`.
+    /// The last copy, if it is recent enough for a request that arrived at version `now`.
     fn reusable(&self, now: MetadataVersion, wanted: u64) -> Option<Arc<Copy>> {
         let state = self.state.lock();
-        // Another leader may have given out newer copies than those from before this lead.
+        // Never reuse a copy from an earlier lead, because another leader may have handed out newer
+        // copies in between.
         let copy = state.last.clone().filter(|copy| copy.version.tag == now.tag)?;
         let is_too_soon = copy.pages.len() > 1 && state.finished?.elapsed() < state.interval();
         let may_lag = if wanted == 0 { is_too_soon } else { state.made_for == wanted };
@@ -164,15 +171,16 @@ impl MetadataCopies {
         })
     }
 
-    /// A copy of the metadata as it was when `wanted` was first asked for, or for 0 a recent one.
-    /// Fails with `Unavailable`.
+    /// Returns a copy that is at least as new as the first request with the number `wanted`. If
+    /// `wanted` is 0, any recent copy will do. Fails with `Unavailable`.
     async fn newest_copy(self: &Arc<Self>, wanted: u64) -> Result<Arc<Copy>> {
         let now = self.core.read(version::current)?;
         let making = self.memory.making.clone().lock_owned().await;
         if let Some(copy) = self.memory.reusable(now, wanted) {
             return Ok(copy);
         }
-        // A large copy may outlast the call. The retry then finds it.
+        // Make the copy in a task of its own, because a large copy may take longer than the call's
+        // timeout. The caller's retry then finds the result.
         let this = self.clone();
         let task = tokio::spawn(async move {
             let _making = making;

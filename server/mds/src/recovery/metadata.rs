@@ -52,7 +52,7 @@ use std::time::Duration;
 
 /// Maximum size of an offered copy: more than any cluster's metadata.
 const COPY_BYTES_MAX: u64 = 16 << 30;
-/// An unfinished copy gives way to another after its sender was silent this long.
+/// An unfinished upload may be replaced by another one once its sender has been silent this long.
 const UPLOAD_IDLE_MAX: Duration = Duration::from_secs(5);
 /// How many revisions to skip, because a chunkserver that did not report may have seen later ones.
 const REVISIONS_SKIPPED: u64 = 1 << 32;
@@ -65,7 +65,7 @@ struct OfferedCopy {
     version: MetadataVersion,
     taken_unix_ms: u64,
     rows: Vec<Row>,
-    /// Chunkservers that it names.
+    /// The chunkservers that the copy lists, with their addresses.
     members: BTreeMap<ChunkserverId, String>,
 }
 
@@ -94,8 +94,9 @@ impl RecoveryReports {
         number != 0 && number == self.number
     }
 
-    /// Returns the whole copy with its last piece. Only one copy at a time may be unfinished. The
-    /// operator's file goes first, because a refused chunkserver tries again by itself.
+    /// Adds a piece to the upload, and returns the whole copy after the last piece. Only one upload
+    /// can be in progress. The operator's file displaces a chunkserver's upload, because the
+    /// chunkserver retries by itself.
     fn add_piece(&mut self, piece: &mds::CopyPiece, now: clock::Instant) -> Result<Option<Bytes>> {
         let from = piece.chunkserver;
         if piece.offset == 0 {
@@ -135,7 +136,7 @@ pub(crate) struct Recovery {
     gathering: Mutex<RecoveryReports>,
     /// Chunkservers that reported while the metadata was outdated.
     met: Mutex<BTreeMap<ChunkserverId, String>>,
-    /// When each chunkserver last showed a version of this metadata's history.
+    /// When each chunkserver last reported a version that belongs to this metadata's history.
     agreed: Mutex<BTreeMap<ChunkserverId, clock::Instant>>,
 }
 
@@ -168,8 +169,9 @@ impl MetadataRecovery {
         let confirmed = !outdated && 2 * heard > own.len();
         let met = self.memory.met.lock().clone();
         let mut gathering = self.memory.gathering.lock();
-        // Reports from an earlier attempt may be stale. Current metadata needs no recovery, and
-        // nothing would ever free the copies and reports of one.
+        // Start a new attempt, because the reports of an earlier one may be stale. Start none if
+        // the metadata is current: it needs no recovery, so the gathered copies and reports would
+        // never be freed.
         if outdated && !gathering.is(r.recovery) {
             *gathering =
                 RecoveryReports { number: rng::nonzero_u64(), ..RecoveryReports::default() };
@@ -258,7 +260,7 @@ impl MetadataRecovery {
         };
         let (outdated, own) =
             self.core.read(|tx| Ok((tx.get::<OutdatedRow>(&())?, version::current(tx)?)))?;
-        // Current metadata is newer than any copy.
+        // Refuse to recover metadata that is current, because it is newer than any copy.
         let outdated = outdated.ok_or(CommandRefusal::NotOutdated)?;
         refuse_two_histories(&reports, copy.as_deref())?;
         self.refuse_alive(copy.as_deref()).await?;
@@ -306,7 +308,8 @@ impl MetadataRecovery {
         })
     }
 
-    /// Refuses to continue without a chunkserver that runs, or beside another MDS.
+    /// Refuses to recover while a chunkserver that has not reported is still running, or while
+    /// another MDS is.
     async fn refuse_alive(&self, copy: Option<&OfferedCopy>) -> Result<()> {
         let mut members = self.core.read(members_of)?;
         members.extend(copy.map(|copy| copy.members.clone()).unwrap_or_default());
@@ -315,7 +318,8 @@ impl MetadataRecovery {
             let gathering = self.memory.gathering.lock();
             members.into_iter().partition(|(id, _)| gathering.has_reported(*id))
         };
-        // A disk's successor may have its address.
+        // Do not probe an address that a reporting chunkserver has, such as a replacement disk that
+        // took over the address.
         silent.retain(|(_, addr)| reported.iter().all(|(_, taken)| taken != addr));
         let mut addrs: Vec<_> = silent.into_iter().map(|(_, addr)| addr).collect();
         addrs.extend(self.core.nodes.other_leader());
@@ -334,7 +338,9 @@ impl MetadataRecovery {
             let stage = RecoveryCommand::Stage { recovery, part, page: page.to_vec() };
             self.core.propose(Command::Recovery(stage)).await?;
         }
-        // The witness may have turned out to be a rival's. From here on, that discards the pages.
+        // Check again, because the chunkserver that made the metadata look outdated may have turned
+        // out to belong to a rival MDS. If that is found after this check, the staged pages are
+        // discarded and the installation fails.
         self.core.row::<OutdatedRow>(&())?.ok_or(CommandRefusal::NotOutdated)?;
         let install =
             RecoveryCommand::Install { recovery, parts, lead, tag: random_id(), revision };
@@ -344,7 +350,7 @@ impl MetadataRecovery {
         Ok(())
     }
 
-    /// Goes back to work after the metadata was outdated.
+    /// Resumes normal service once the metadata is no longer outdated.
     fn resume(&self) {
         self.memory.met.lock().clear();
         self.core.freshness.confirm();
@@ -393,8 +399,8 @@ impl MetadataRecovery {
         Ok(known && !outdated)
     }
 
-    /// Refuses a disk of this cluster that belongs to another MDS. `is_known`: its version is of
-    /// this metadata's history.
+    /// Refuses a chunkserver of this cluster that has been used by a rival MDS. `is_known` says
+    /// whether the chunkserver's version belongs to this metadata's history.
     async fn refuse_rival(&self, witness: &Witness<'_>, is_known: bool) -> Result<()> {
         let Witness { id, seen, .. } = *witness;
         if let Some(addr) = self.core.nodes.other_leader()
@@ -408,7 +414,8 @@ impl MetadataRecovery {
         } else {
             self.memory.agreed.lock().remove(&id);
         }
-        // A rival's disk may have reported before the others did.
+        // A rival's chunkserver may have reported before the majority did, and made the metadata
+        // look outdated. So examine the recorded version as well as this chunkserver's.
         let noted = self.core.row::<OutdatedRow>(&())?;
         for suspect in [noted.and_then(|row| row.seen.recovery()), seen.recovery()] {
             if let Some(recovery) = suspect
@@ -424,7 +431,8 @@ impl MetadataRecovery {
         }
     }
 
-    /// Whether most chunkservers report here, and know nothing that this metadata lacks.
+    /// Whether a majority of the chunkservers have recently reported to this MDS, with versions
+    /// that belong to this metadata's history.
     fn most_agree(&self) -> Result<bool> {
         let members = self.core.read(members_of)?;
         let agreed = self.memory.agreed.lock();
@@ -451,8 +459,9 @@ impl MetadataRecovery {
     }
 }
 
-/// Refuses reports and copies from different clusters, or from both sides of a recovery. The
-/// higher version does not say which side the guests have used.
+/// Refuses reports and copies that come from different clusters, or from histories that diverged at
+/// a recovery. The operator must choose, because the higher version need not be the history that
+/// the guests have used.
 fn refuse_two_histories(
     reports: &[Vec<mds::RecoveryFacts>],
     copy: Option<&OfferedCopy>,
@@ -485,8 +494,8 @@ fn refuse_two_histories(
     }
 }
 
-/// The first lead after a recovery, and the number of recoveries since the copy, including this
-/// one. `newest` is the highest lead that anybody knows.
+/// Returns the number of the first lead after this recovery, and the number of recoveries since the
+/// copy, including this one. `newest` is the highest lead that any chunkserver or copy has seen.
 const fn next_lead(of_copy: u64, newest: u64) -> (u64, u64) {
     let in_all = newest / LEADS_PER_RECOVERY + 1;
     (in_all * LEADS_PER_RECOVERY, in_all - of_copy / LEADS_PER_RECOVERY)

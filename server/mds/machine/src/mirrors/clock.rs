@@ -23,17 +23,17 @@ pub struct MirrorClockRow {
 }
 
 impl MirrorClockRow {
-    /// The mirror time that a wall-clock time stands for now.
+    /// Converts a wall-clock time to mirror time, using the current offset.
     pub const fn mirror_ms(&self, unix_ms: u64) -> u64 {
         unix_ms.saturating_add(self.ahead_ms)
     }
 
-    /// The wall-clock time that a mirror time stands for now.
+    /// Converts a mirror time to wall-clock time, using the current offset.
     pub const fn unix_ms(&self, mirror_ms: u64) -> u64 {
         mirror_ms.saturating_sub(self.ahead_ms)
     }
 
-    /// The greater of each field.
+    /// Combines two clocks by taking the maximum of each field.
     #[must_use]
     pub fn merged(&self, other: &Self) -> Self {
         Self {

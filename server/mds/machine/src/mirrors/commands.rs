@@ -36,7 +36,7 @@ pub enum MirrorCommand {
         unix_ms: u64,
         snapshots: Vec<VolumeSnapshotId>,
     },
-    /// The peer has these points, so older ones can go.
+    /// Records that the peer has received these points, so that older points can be deleted.
     Acknowledge {
         points: Vec<(VolumeId, u64)>,
     },
@@ -53,12 +53,13 @@ pub enum MirrorCommand {
         holder: u64,
         stats: MirrorSyncStats,
     },
-    /// Deletes the snapshots of old syncs. Those that are `held` for a reader only get hidden.
+    /// Deletes the snapshots of old syncs. Snapshots listed in `held` still have a reader, so they
+    /// are only hidden.
     Expire {
         syncs: Vec<VolumeSnapshotId>,
         held: Vec<VolumeSnapshotId>,
     },
-    /// Whether the source has ceased to offer each of these secondaries.
+    /// Records for each of these secondaries whether the source has stopped mirroring it.
     SetEnded {
         volumes: Vec<(VolumeId, bool)>,
     },
@@ -66,7 +67,7 @@ pub enum MirrorCommand {
         change: RoleChange,
         groups: Vec<ChangedGroup>,
     },
-    /// Gives up templates that nothing reads, and unfinished copies of templates.
+    /// Releases templates that no clone depends on, and discards unfinished copies of templates.
     DropTemplates {
         unused: Vec<(VolumeSnapshotId, PeerId)>,
         unfinished: Vec<VolumeId>,

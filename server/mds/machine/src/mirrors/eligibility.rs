@@ -11,19 +11,21 @@ use ogee_common::id::{PeerId, VolumeId, VolumeSnapshotId};
 
 pub(crate) type Policies = [(String, MirrorPolicyRow)];
 
-/// Whether a policy for this peer selects a volume. A deleted one goes by the path that it had.
+/// Whether a policy that mirrors to `peer` selects the volume. A deleted volume is matched by the
+/// path that it had before its deletion.
 pub(super) fn is_selected_for(tx: &Tx<'_>, id: VolumeId, peer: PeerId) -> Step<bool> {
     Ok(policy_for(tx, id, peer)?.is_some())
 }
 
-/// The name of such a policy.
+/// The name of a policy that selects the volume and mirrors it to `peer`, if there is one.
 pub(super) fn policy_for(tx: &Tx<'_>, id: VolumeId, peer: PeerId) -> Step<Option<String>> {
     let Some(volume) = tx.get::<VolumeRow>(&id)? else { return Ok(None) };
     let path =
         if volume.is_deleted() { volume.name.clone() } else { namespace::path_of(tx, &volume)? };
     let mut policies = tx.all::<MirrorPolicyRow>()?.into_iter();
-    // A pool move gives the data of an old template to a purged volume with a new id, which must
-    // not pass for a volume that is newer than an inherited policy.
+    // A pool move gives the data of an old template to a purged volume with a new id. An inherited
+    // policy selects only volumes that are newer than itself, and must not mistake this volume for
+    // one of them, or it would send old data to the peer.
     let is_purged = tx.has::<PurgedVolumeRow>(&id)?;
     let found = policies.find(|(_, it)| {
         let is_in_doubt = is_purged && it.inherited_after.is_some() && !it.volumes.contains(&id);
@@ -32,15 +34,16 @@ pub(super) fn policy_for(tx: &Tx<'_>, id: VolumeId, peer: PeerId) -> Step<Option
     Ok(found.map(|(name, _)| name))
 }
 
-/// Begins the name of a volume that receives a template.
+/// The name prefix of a *carrier*: a volume that exists only to receive a template from a peer.
 pub(super) const CARRIER_PREFIX: &str = ".template-";
 
-/// Whether a peer may read a snapshot for the sake of its clones. To select a clone is not enough,
-/// because its guest may have erased secrets that the snapshot still holds.
+/// Whether a peer may read a snapshot as the template of mirrored clones. It is not enough that a
+/// policy selects a clone, because the clone's guest may have erased secrets that the snapshot
+/// still holds.
 ///
 /// A template that arrived without its volume has already been released for mirroring by its
-/// source, and nobody here can select or share it. It may travel to any peer, so that its clones
-/// are still clones at a site that replaces the source.
+/// source, and nobody at this site can select or share it. It may be sent to any peer, so that its
+/// clones remain clones at a site that replaces the source.
 pub fn may_travel(tx: &Tx<'_>, id: VolumeSnapshotId, peer: PeerId) -> Step<bool> {
     let volume = tx.expect::<SnapshotRow>(&id)?.volume;
     Ok(tx.has::<SharedRow>(&id)?

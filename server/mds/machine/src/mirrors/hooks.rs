@@ -7,7 +7,8 @@ use crate::volumes::namespace;
 use crate::volumes::trash::TrashCommand;
 use crate::{Step, attach, mirrors, unless_refused};
 
-/// Refuses the commands that only a primary takes.
+/// Refuses commands that would change a secondary or a demoted volume. A mirror sync may attach a
+/// secondary only while that sync is running.
 pub(crate) fn admit(tx: &Tx<'_>, command: &Command) -> Step<()> {
     let at_path = |path: &str| match unless_refused(namespace::volume(tx, path))? {
         Some((id, _)) => mirrors::require_writable(tx, id, None),

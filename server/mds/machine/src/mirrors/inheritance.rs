@@ -51,7 +51,8 @@ pub(super) fn inherit(
             terms: MirrorTerms { selected_by: None, ..row.terms.clone() },
             inherited_after: Some(VolumeId(tx.last_id(Counter::Volume)?)),
         },
-        // A failover must not fail for this. Status names the disks of VMs that are left out.
+        // The name is taken or there are too many policies, which must not make the failover fail.
+        // `ogee status` reports any disks of mirrored VMs that are left without a mirror.
         _ => return Ok(()),
     };
     if let Some(own) = policy.filter.as_mut().filter(|own| !own.folders.is_empty()) {
@@ -61,7 +62,8 @@ pub(super) fn inherit(
             }
         }
     }
-    // No sweep is needed, because the policy is for volumes that are created from now on.
+    // Existing volumes need not be checked against the policy, because it selects only volumes that
+    // are created from now on.
     tx.put(&name, &policy);
     let MirrorTerms { interval_seconds, together, flatten_clones, .. } = policy.terms;
     let spec = PolicySpec {
@@ -85,7 +87,7 @@ fn below(folder: &str, filter: VolumeFilter) -> VolumeFilter {
     VolumeFilter { folders, tenant: String::new(), ..filter }
 }
 
-/// Whether a policy is inherited, and all its volumes have failed back or are mirrored no more.
+/// Whether a policy is inherited, and all its volumes have failed back or are no longer mirrored.
 pub fn is_obsolete(tx: &Tx<'_>, policy: &MirrorPolicyRow) -> Step<bool> {
     if policy.inherited_after.is_none() {
         return Ok(false);
@@ -102,8 +104,8 @@ pub fn is_obsolete(tx: &Tx<'_>, policy: &MirrorPolicyRow) -> Step<bool> {
     Ok(true)
 }
 
-/// Deletes the inherited policies that are obsolete. One to which an admin has added snapshots or
-/// backups only stops mirroring.
+/// Deletes the inherited policies that are obsolete. If an admin has added snapshots or backups to
+/// such a policy, it is kept and only stops mirroring.
 pub(super) fn drop_obsolete(tx: &mut Tx<'_>) -> Step<()> {
     for (name, policy) in tx.all::<MirrorPolicyRow>()? {
         if is_obsolete(tx, &policy)? {

@@ -1,8 +1,8 @@
-//! Which volumes the policies mirror, and which of them share their syncs.
+//! Decides which volumes the policies mirror, and which volumes are synced together as a group.
 //!
 //! Invariant: the command that renames, labels or attaches a volume also updates its mirror, so a
-//! peer loses its access at once. A changed policy reaches the volumes page by page. No peer is
-//! served until that sweep is over.
+//! peer loses access as soon as the volume is no longer selected. When a policy changes, a *sweep*
+//! applies it to all volumes, one page per command. No peer is served until the sweep has finished.
 
 use crate::access::rows::TenantRow;
 use crate::access::{peers, tenants};
@@ -24,7 +24,8 @@ use ogee_proto::policy::is_below;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 
-/// Each new volume is compared with all policies.
+/// The maximum number of policies that mirror. There is a limit because each new volume is matched
+/// against all of them.
 pub(super) const POLICIES_MAX: u32 = 256;
 const VOLUMES_AT_ONCE: usize = 256;
 
@@ -101,7 +102,7 @@ pub(super) fn sweep(tx: &mut Tx<'_>) -> Step<()> {
 pub(crate) fn follow(tx: &mut Tx<'_>) -> Step<()> {
     let before = tx.before();
     for tenant in Vec::from_iter(tx.changed_keys::<TenantRow>()) {
-        // Groups depend on tenants.
+        // A VM's group is derived from its tenant's name, so a new tenant can change the groups.
         if !before.has::<TenantRow>(&tenant)? && tx.has_under::<MirrorRow>(&())? {
             begin_sweep(tx)?;
         }
@@ -156,8 +157,9 @@ impl MirrorPolicyRow {
     }
 }
 
-/// Refuses a policy that would not do what it seems to do for a volume that it selects. `old` is
-/// the policy that it replaces. Checks a page of volumes, and returns where the next begins.
+/// Refuses a policy that selects a volume but could not mirror it as the admin expects: the volume
+/// is mirrored with another peer, or is a clone whose parent may not be sent. `old` is the policy
+/// being replaced. Checks one page of volumes, and returns the cursor of the next page.
 pub fn check_volumes(
     tx: &Tx<'_>,
     policy: &MirrorPolicyRow,
@@ -171,7 +173,8 @@ pub fn check_volumes(
         match tx.get::<MirrorRow>(id)? {
             _ if !selects(policy) => {}
             None if !policy.terms.flatten_clones => check_parent(tx, policy, volume, path)?,
-            // No policy can end the mirror of a promoted volume, so this one would never take over.
+            // This volume was promoted here. Its mirror with the other peer does not depend on any
+            // policy, so the new policy would never get to mirror it.
             Some(row)
                 if row.role == MirrorRole::Primary
                     && !row.is_selected
@@ -187,7 +190,8 @@ pub fn check_volumes(
     Ok(page.get(VOLUMES_AT_ONCE - 1).map(|(last, _)| *last))
 }
 
-/// Refuses to turn a clone into a full copy without having been told to.
+/// Refuses a clone whose parent the peer may not read. Such a clone would be sent as a full copy,
+/// which the admin must ask for with `--flatten-clones`.
 fn check_parent(
     tx: &Tx<'_>,
     policy: &MirrorPolicyRow,
@@ -197,7 +201,8 @@ fn check_parent(
     let Some(at) = layers::cloned_from(tx, clone.layer)? else { return Ok(()) };
     let LayerSnapshotRow(snapshot) = tx.expect(&(at.layer, at.seq))?;
     let parent_id = tx.expect::<SnapshotRow>(&snapshot)?.volume;
-    // Nobody can select a deleted volume.
+    // Do not refuse if the parent's volume is deleted, because the admin could not add it to the
+    // policy.
     let row = tx.get::<VolumeRow>(&parent_id)?.filter(|row| !row.is_deleted());
     let Some(row) = row else { return Ok(()) };
     let parent = namespace::path_of(tx, &row)?;
@@ -209,8 +214,8 @@ fn check_parent(
     Ok(())
 }
 
-/// Begins, updates or ends the mirror of a volume. One in the trash keeps its points, so that it
-/// needs no full copy if it comes back.
+/// Starts, updates or ends the mirror of a volume according to the policies. A volume in the trash
+/// keeps its points, so that it needs no full copy if it is undeleted.
 fn select(tx: &mut Tx<'_>, policies: &Policies, id: VolumeId) -> Step<()> {
     let known = tx.get::<MirrorRow>(&id)?;
     if known.as_ref().map_or(policies.is_empty(), |row| row.role != MirrorRole::Primary) {
@@ -255,8 +260,9 @@ fn select(tx: &mut Tx<'_>, policies: &Policies, id: VolumeId) -> Step<()> {
     if known.as_ref() == Some(&row) { Ok(()) } else { store::put(tx, id, &row) }
 }
 
-/// A tenant can name any VM as an owner. The tenant's name and the strong hash keep its volume out
-/// of the groups of others.
+/// Computes the id of the group with which a volume is synced. A tenant can name any VM as its
+/// volume's owner, so the key includes the tenant's name and the hash is collision resistant.
+/// Otherwise a tenant could put its volume into another tenant's group.
 fn group_of(tx: &Tx<'_>, volume: &VolumeRow, disk: DiskId, terms: &MirrorTerms) -> Step<u64> {
     let key = match volume.owner.as_ref().filter(|owner| owner.kind == OwnerKind::Vm) {
         _ if terms.together => format!("policy {}", terms.policy),

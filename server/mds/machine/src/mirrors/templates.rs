@@ -1,8 +1,10 @@
-//! Templates: the snapshots that mirrored clones read through. Each crosses the link once.
+//! Templates: the parent snapshots of mirrored clones. Each template is sent to a peer only once,
+//! however many clones it has.
 //!
-//! The secondary receives one in a volume of its own, and then purges that volume. If the
-//! template's real volume is a secondary too, the snapshot moves there. Invariant: a peer can name
-//! only the templates that it has sent or was offered.
+//! The secondary site receives a template in a temporary volume, the *carrier*, and then purges
+//! that volume, which leaves only the snapshot. If the template's real volume is a secondary too,
+//! the snapshot moves to that volume. Invariant: a peer can refer only to templates that it has
+//! sent or was offered.
 
 use crate::layers::gc;
 use crate::layers::rows::{ChildRow, LayerRow, ParentRef};
@@ -20,15 +22,16 @@ use ogee_common::id::{PeerId, VolumeId, VolumeSnapshotId};
 use ogee_common::owner::DiskId;
 use ogee_proto::key::data_key_of;
 
-/// Of one volume. Each adds a layer at the secondary.
+/// The maximum number of templates of one volume. Each adds a layer at the secondary.
 pub const TEMPLATES_MAX: usize = 8;
-/// Children of a snapshot that are searched for a mirrored one.
+/// How many of a snapshot's clones are examined to find out whether any of them is mirrored.
 const CHILDREN_SEARCHED_MAX: usize = 64;
-/// How long a template that has arrived waits for its first clone.
+/// How long a received template is kept while it has no clone, and how long an unfinished copy of a
+/// template is kept.
 const WAITS_MS: u64 = 86_400_000;
 
-/// The templates that a mirrored snapshot reads through, nearest first. They include snapshots of
-/// its own volume, so that a template and its volume share their data at the secondary too.
+/// The templates that a mirrored snapshot depends on, nearest first. They include snapshots of its
+/// own volume, so that a template and its volume share their data at the secondary too.
 pub fn of(tx: &Tx<'_>, snapshot: VolumeSnapshotId) -> Step<Vec<VolumeSnapshotId>> {
     let top: SnapshotRow = tx.get(&snapshot)?.ok_or(MirrorRefusal::Changed)?;
     let mirror = mirrors::of(tx, top.volume)?;
@@ -111,7 +114,7 @@ pub fn is_unused(tx: &Tx<'_>, id: VolumeSnapshotId, peer: PeerId, now_unix_ms: u
     Ok(snapshot.hidden && snapshot.clones + snapshot.rollbacks == 0 && !waits)
 }
 
-/// The volumes with half a template that nobody has gone on with for long.
+/// The carriers of partly received templates whose transfer has been idle for `WAITS_MS`.
 pub fn abandoned(tx: &Tx<'_>, now_unix_ms: u64) -> Step<Vec<VolumeId>> {
     let is_abandoned =
         |row: MirrorRow| row.is_template() && row.received.offer_unix_ms + WAITS_MS < now_unix_ms;
@@ -126,7 +129,8 @@ pub fn abandoned(tx: &Tx<'_>, now_unix_ms: u64) -> Step<Vec<VolumeId>> {
     Ok(found)
 }
 
-/// Leaves a snapshot to the leader, who deletes it if nothing else needs it.
+/// Stops keeping a snapshot as a template for `peer`. If the snapshot is hidden and nothing else
+/// needs it, the leader deletes it later.
 pub(super) fn release(tx: &mut Tx<'_>, snapshot: VolumeSnapshotId, peer: PeerId) -> Step<()> {
     let row: TemplateRow = tx.expect(&(snapshot, peer))?;
     tx.delete::<TemplateRow>(&(snapshot, peer));
@@ -134,13 +138,15 @@ pub(super) fn release(tx: &mut Tx<'_>, snapshot: VolumeSnapshotId, peer: PeerId)
     tx.get(&snapshot)?.map_or(Ok(()), |row| gc::put_snapshot(tx, snapshot, &row))
 }
 
-/// Whether a volume can share layers with one that has these options.
+/// Whether a volume has the same sector size and data key as `other`, so that the two can share
+/// layers.
 pub(super) fn is_like(tx: &Tx<'_>, volume: VolumeId, other: &VolumeOptionsRow) -> Step<bool> {
     let format = |of: &VolumeOptionsRow| (of.sector_bytes, data_key_of(of.key.as_ref()));
     Ok(format(&options::of(tx, volume)?) == format(other))
 }
 
-/// Moves a template that has arrived into the secondary of its volume, if there is one.
+/// Moves a received template from its carrier to the secondary of the volume that it is a snapshot
+/// of, if that secondary exists.
 pub(super) fn reunite(tx: &mut Tx<'_>, peer: PeerId, template: &SourceTemplate) -> Step<()> {
     let Some(id) = find(tx, peer, template.id)? else { return Ok(()) };
     let Some((home, mirror)) = mirrors::by_disk(tx, peer, template.disk)? else { return Ok(()) };

@@ -1,10 +1,10 @@
 //! The progress and the findings of comparing a secondary with its source.
 //!
-//! A *pass* walks through a volume in slices, and each slice compares whichever sync is the latest
-//! at the time. So no snapshot has to be kept for a pass, which may take days. Invariants: a pass
-//! ends only when its slices have covered the volume without a gap. A known difference is forgotten
-//! only after a whole pass without one, or when the volume has been copied anew. Findings never
-//! change any data.
+//! A *pass* works through a volume in slices. Each slice compares whichever sync is the latest at
+//! the time, so no snapshot has to be kept for the whole pass, which may take days. Invariants: a
+//! pass ends only when its slices have covered the volume without a gap. A known difference is
+//! forgotten only after a whole pass has found none, or when the volume has been copied in full
+//! again. Findings never change any data.
 
 use crate::Step;
 use crate::mirrors::rows::{Differences, MirrorRow, PointHealth, Verification};
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifiedSlice {
     pub volume: VolumeId,
-    /// The secondary's snapshot that it has read.
+    /// The snapshot of the secondary that the worker read.
     pub snapshot: VolumeSnapshotId,
     pub pass: u64,
     pub offset: u64,
@@ -25,15 +25,15 @@ pub struct VerifiedSlice {
     pub found: Differences,
 }
 
-/// Whether a comparison would tell anything. A secondary that is about to be copied anew is not
-/// worth comparing.
+/// Whether it is useful to compare a volume with its source. It must be a secondary with a good
+/// last sync, which is still mirrored and is not about to be copied in full again.
 pub fn is_comparable(row: &MirrorRow) -> bool {
     let is_good = row.points.last().is_some_and(|last| last.health == PointHealth::Good);
     row.is_secondary() && is_good && !row.needs_full_copy && !row.has_ended
 }
 
-/// Ignores a slice that is not the next one of the running pass. It also ignores one whose snapshot
-/// has been deleted, because the worker may then have read other data.
+/// Records a compared slice. Ignores it if it is not the next slice of the running pass, or if its
+/// snapshot has been deleted, because the worker may then have read other data.
 pub(super) fn record(tx: &mut Tx<'_>, slice: &VerifiedSlice, now_unix_ms: u64) -> Step<()> {
     let Some(mut row) = tx.get(&slice.volume)?.filter(is_comparable) else { return Ok(()) };
     let Some(snapshot) = tx.get::<SnapshotRow>(&slice.snapshot)? else { return Ok(()) };

@@ -24,13 +24,14 @@ use serde::{Deserialize, Serialize};
 pub enum PolicyCommand {
     /// Creates a policy.
     Create { spec: Box<PolicySpec>, timer: PolicyTimer },
-    /// Changes a policy. `timer` counts only if its times have changed, or if it is resumed.
+    /// Changes a policy. `timer` is used only if the schedule has changed, or the policy is
+    /// resumed.
     Update { policy: PolicyId, revision: u64, spec: Box<PolicySpec>, timer: PolicyTimer },
     /// Deletes a policy, and cancels its tasks.
     Delete { policy: PolicyId },
-    /// Begins a run that the leader has planned for this revision.
+    /// Begins a run that the leader has planned. Fails if the policy's revision has changed since.
     BeginRun { policy: PolicyId, revision: u64, run: NewRun },
-    /// Records a volume's good backup, or that this one is lost.
+    /// Records a volume's last good backup. With `is_lost`, forgets that backup instead.
     NoteBackup { volume: VolumeId, backup: LastBackup, is_lost: bool },
 }
 
@@ -68,8 +69,8 @@ fn create(tx: &mut Tx<'_>, spec: &PolicySpec, timer: PolicyTimer, now: u64) -> S
     Ok(id)
 }
 
-/// Stores the policy that a promotion has inherited, or extends its filter. The caller has stored
-/// its `MirrorPolicyRow`.
+/// Stores the policy that this site inherits when it promotes a volume, or extends its filter. The
+/// caller has already stored its `MirrorPolicyRow`.
 pub(crate) fn put_inherited(tx: &mut Tx<'_>, spec: PolicySpec, now_unix_ms: u64) -> Step<()> {
     let Some(PolicyNameRow(id)) = tx.get(&spec.name)? else {
         return insert(tx, &spec, PolicyTimer::default(), now_unix_ms).map(drop);
@@ -104,7 +105,7 @@ fn insert(tx: &mut Tx<'_>, spec: &PolicySpec, timer: PolicyTimer, now: u64) -> S
     Ok(id)
 }
 
-/// Returns what the policy was before.
+/// Replaces a policy's spec, and returns the previous one.
 fn update(tx: &mut Tx<'_>, id: PolicyId, revision: u64, spec: &PolicySpec) -> Step<PolicySpec> {
     let old = policies::at_revision(tx, id, revision)?;
     if top_folder(&old.spec.name) != top_folder(&spec.name) {
@@ -143,7 +144,8 @@ fn take_name(tx: &mut Tx<'_>, id: PolicyId, name: &String) -> Step<()> {
     Ok(())
 }
 
-/// The policy's tenant and volumes must exist. Those in `known`, which is sorted, may be gone.
+/// Checks that the policy's tenant and volumes exist. Volumes in `known`, which is sorted, were in
+/// the policy before and may have been deleted since.
 fn check_references(tx: &Tx<'_>, spec: &PolicySpec, known: &[u64]) -> Step<()> {
     let owner = top_folder(&spec.name).map(str::to_owned);
     if let Some(tenant) = &owner
@@ -172,7 +174,8 @@ fn note_backup(
         return Ok(());
     }
     let mut row: ProtectionRow = tx.get(&volume)?.unwrap_or_default();
-    // A time in the future came from a fast clock, and must not hide later backups.
+    // A recorded time in the future came from a clock that was ahead. It must not prevent later
+    // backups from being recorded.
     let is_newer = |known: &LastBackup| {
         backup.snapshot_unix_ms < known.snapshot_unix_ms && known.snapshot_unix_ms <= now_unix_ms
     };

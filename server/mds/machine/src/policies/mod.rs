@@ -1,9 +1,10 @@
-//! Policies, and each volume's last good backup. [`runs`] makes their tasks,
-//! and [`crate::mirrors::selection`] their mirrors.
+//! Policies, and each volume's last good backup. [`runs`] creates the policies' tasks, and
+//! [`crate::mirrors::selection`] their mirrors.
 //!
-//! Invariants: a policy never replaces another, and an update never overwrites one that it has not
-//! seen. A policy named `TENANT/NAME` names only that tenant's volumes, never leaves the tenant,
-//! and is deleted with it. The service has validated everything that needs no rows.
+//! Invariants: creating a policy never replaces another one, and an update fails if the policy has
+//! changed since the caller read it. A policy named `TENANT/NAME` refers only to that tenant's
+//! volumes, cannot move to another tenant, and is deleted with its tenant. The MDS service has
+//! already done all validation that needs no rows.
 
 pub mod commands;
 pub mod rows;

@@ -21,15 +21,15 @@ pub struct PolicyRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyNameRow(pub PolicyId);
 
-/// What the tasks of a [`Track`] make.
+/// Whether the tasks of a [`Track`] take snapshots or backups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum TrackKind {
     Snapshots = 0,
     Backups = 1,
 }
 
-/// A policy's snapshots, or its backups. Each has its own runs, so that neither an outage nor a
-/// long backup delays a snapshot.
+/// The snapshot half or the backup half of a policy. Each half has its own runs, so that neither an
+/// unreachable repository nor a long backup delays a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Track {
     pub policy: PolicyId,
@@ -37,7 +37,7 @@ pub struct Track {
 }
 
 impl Track {
-    /// Every policy has both, even if it uses only one.
+    /// The two tracks of a policy. Both always exist, even if the policy uses only one.
     pub fn both(policy: PolicyId) -> [Self; 2] {
         [TrackKind::Snapshots, TrackKind::Backups].map(|kind| Self { policy, kind })
     }
@@ -54,8 +54,8 @@ impl Track {
         }
     }
 
-    /// The repository of the track's copies and the rules that keep them, if the policy uses the
-    /// track. For snapshots the repository's name is empty.
+    /// The track's repository and retention rules, or `None` if the policy does not use the track.
+    /// For snapshots, the repository's name is empty.
     pub fn retention(self, spec: &PolicySpec) -> Option<(&str, Keep)> {
         match self.kind {
             TrackKind::Snapshots => Some(("", spec.keep_snapshots?)),
@@ -79,8 +79,8 @@ impl KeyPart for Track {
     }
 }
 
-/// When a policy's next run is due. The leader works that out, so the nodes need not agree about
-/// time zones.
+/// When a policy's next run is due. Only the leader computes this, so the MDS nodes need not have
+/// the same time zone data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyTimer {
     /// The leader's clock when it set the timer.
@@ -88,17 +88,17 @@ pub struct PolicyTimer {
     pub due_unix_ms: u64,
 }
 
-/// One pass over a policy's volumes. The counts are of volumes.
+/// One execution of a policy over all its volumes. `total`, `done` and `failed` count volumes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
-    /// From 1.
+    /// Runs are numbered from 1.
     pub number: u64,
     pub began_unix_ms: u64,
-    /// From then on it is late.
+    /// The run is late if it is still open after this time.
     pub deadline_unix_ms: u64,
-    /// 0 while it is open.
+    /// 0 until the run has ended.
     pub ended_unix_ms: u64,
-    /// Falls when a volume is deleted before its turn.
+    /// Decreases when a volume is deleted before its task starts.
     pub total: u32,
     pub done: u32,
     pub failed: u32,
@@ -116,30 +116,32 @@ pub struct RunFailure {
     pub text: String,
 }
 
-/// What a [`Track`] is doing. Its size follows from the limit on parallel tasks.
+/// The progress of a [`Track`]. The policy's limit on parallel tasks bounds the size of this row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyProgressRow {
     /// `None` while the policy is paused, or does not use the track.
     pub timer: Option<PolicyTimer>,
     /// The number of the latest run.
     pub latest: u64,
-    /// The positions in [`RunPageRow`]s of the latest run's groups that have not had a turn.
+    /// The groups of the latest run that have not been started, as positions in its
+    /// [`RunPageRow`]s.
     pub waiting: std::ops::Range<u32>,
-    /// Groups of the latest run that go first, once none of their volumes has an open task.
+    /// Groups of the latest run that were postponed. Each starts before any waiting group, as soon
+    /// as none of its volumes has an open task.
     pub deferred: Vec<VolumeGroup>,
     pub tasks: BTreeMap<ServiceTaskId, RunTask>,
-    /// By number.
+    /// The runs that have not ended, by run number.
     pub open_runs: BTreeMap<u64, Run>,
     /// Of the runs that have ended, the one that began last.
     pub ended_run: Option<Run>,
-    /// Stays until a later run has succeeded.
+    /// Why a run failed. It is cleared when a later run succeeds.
     pub failure: Option<RunFailure>,
-    /// When the last run that has succeeded began; 0 if none has.
+    /// The start time of the last successful run, or 0 if there was none.
     pub succeeded_unix_ms: u64,
     /// The open task that applies lowered retention rules. No other task starts until it has ended.
     pub pruning: Option<ServiceTaskId>,
-    /// For each repository in which the track has made copies, the rules that last applied there.
-    /// Snapshots have the empty name.
+    /// For each repository that holds backups of this track, the retention rules that were last
+    /// applied there. The rules for snapshots are stored under the empty name.
     pub applied_rules: BTreeMap<String, Keep>,
 }
 
@@ -147,17 +149,17 @@ pub struct PolicyProgressRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunPageRow(pub Vec<VolumeGroup>);
 
-/// The site tasks of a repository. At most one is open.
+/// The state of the tasks that write a repository's site record. At most one of them is open.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteTasksRow {
     pub open: Option<ServiceTaskId>,
-    /// When a run last ended.
+    /// When a run last ended and so asked for a new site record.
     pub asked_unix_ms: u64,
-    /// `asked_unix_ms` when the open task was made.
+    /// The value of `asked_unix_ms` when the open task was created.
     pub covers_unix_ms: u64,
-    /// `covers_unix_ms` of the last task that has ended.
+    /// The value of `covers_unix_ms` for the last task that ended.
     pub served_unix_ms: u64,
-    /// Why that task failed.
+    /// Why the last task failed, if it did.
     pub failure: Option<String>,
 }
 
@@ -168,7 +170,8 @@ pub struct LastTurn {
     pub failure: Option<String>,
 }
 
-/// Lives as long as its volume's row.
+/// A volume's last good backup, and the result of each track's last task for it. This row is
+/// deleted together with the volume's row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProtectionRow {
     pub last_backup: Option<LastBackup>,

@@ -1,14 +1,16 @@
 //! Runs: how a policy works through its volumes. See ADR 0039.
 //!
-//! The leader proposes a run with all its groups of volumes. From then on the state machine needs
-//! no help: the command that ends one task makes the next. Invariants, for each [`Track`]:
-//! - It starts no task while it has `parallel` open ones, nor a second for one volume.
-//! - A timer begins at most one run, however often that is proposed. It waits until every group
-//!   of the last run has had its turn, so no volume starves. It does not wait for open tasks, so
-//!   one large volume delays no other. Several missed times result in one run.
+//! The leader proposes a run with all its groups of volumes. From then on the state machine drives
+//! the run by itself: the command that ends one task creates the next. Invariants, for each
+//! [`Track`]:
+//! - It starts no task while `parallel` tasks are open, and never a second task for one volume.
+//! - A timer begins at most one run, however often the run is proposed. The run waits until every
+//!   group of the previous run has been started, so that no volume starves. It does not wait for
+//!   open tasks, so that one large volume does not delay the others. If several scheduled times
+//!   were missed, only one run begins.
 //! - Lowered retention rules take effect at once, through a prune task. Other tasks wait for it,
 //!   because a full repository has no room for them until it has ended.
-//! - A site task is made after every run that has made a backup.
+//! - Every run that has made a backup is followed by a task that updates the site record.
 
 use crate::access::rows::TenantRow;
 use crate::outcome::CommandOutcome;
@@ -28,7 +30,7 @@ use ogee_proto::mds::{BackupTask, GroupTask, PolicySpec, PruneTask, SiteTask, Ta
 use serde::{Deserialize, Serialize};
 
 const GROUPS_PER_PAGE: u32 = 64;
-/// Each volume's row may hold the beginning of an error.
+/// Error texts are truncated to this length, because the row of every volume may store one.
 const FAILURE_BYTES_MAX: usize = 400;
 /// The clocks of two leaders may differ by this much without an extra run.
 const CLOCK_SKEW_MAX_MS: u64 = 600_000;
@@ -37,16 +39,17 @@ const OVER_QUOTA: &str = "no snapshot was kept: the tenant is over its quota (og
 /// A run as the leader has planned it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewRun {
-    /// The policy's next timer. `None` if somebody has asked for this run.
+    /// The policy's next timer, or `None` for a run that a user has started by hand.
     pub timer: Option<PolicyTimer>,
     pub deadline_unix_ms: u64,
     pub groups: Vec<VolumeGroup>,
-    /// Why the run falls short of what the policy asks for.
+    /// A failure that is already known when the run begins, such as a group that had to be split.
     pub failure: Option<String>,
 }
 
 impl PolicyProgressRow {
-    /// Whether the timer begins a run now. One that a fast clock has set does so at once.
+    /// Whether a scheduled run should begin now. A timer that was set by a clock far ahead of this
+    /// one fires at once, because otherwise the policy would stall until that future time.
     pub fn is_due(&self, now_unix_ms: u64) -> bool {
         let has_rung = |timer: PolicyTimer| {
             timer.due_unix_ms <= now_unix_ms
@@ -75,7 +78,8 @@ impl PolicyProgressRow {
     }
 }
 
-/// Continues with whatever waited for a task, if a command has just ended one. Idempotent.
+/// If a command has just ended a task, updates the task's run and starts the tasks that were
+/// waiting for it. Idempotent.
 pub(crate) fn follow(tx: &mut Tx<'_>, outcome: CommandOutcome, now_unix_ms: u64) -> Step {
     if let CommandOutcome::ServiceTask(task) = &outcome
         && let (id, row) = &**task
@@ -104,7 +108,7 @@ pub fn bandwidth_share(tx: &Tx<'_>, work: &Work) -> Step<u64> {
 pub(crate) struct Runs<'a, 't> {
     tx: &'a mut Tx<'t>,
     track: Track,
-    /// Without what belongs to the other track.
+    /// The policy, with the settings of the other track removed.
     spec: PolicySpec,
     progress: PolicyProgressRow,
     now_unix_ms: u64,
@@ -123,7 +127,8 @@ impl Runs<'_, '_> {
         Ok(())
     }
 
-    /// Runs `change`. Then starts the tasks that have room, and ends the runs that have none.
+    /// Calls `change`. Then starts as many tasks as the policy allows, and ends the runs that have
+    /// no work left.
     fn change(
         tx: &mut Tx<'_>,
         track: Track,
@@ -183,8 +188,9 @@ impl Runs<'_, '_> {
         self.prune_if_lowered()
     }
 
-    /// Follows an update. A task that has not begun is made again, so that it has the new rules.
-    /// So is one for another repository, which may never come back.
+    /// Adapts the track to an updated policy. A task that no worker has started is cancelled and
+    /// created again, so that it gets the new rules. The same applies to a task for the previous
+    /// repository, which may never become reachable again.
     pub(crate) fn adapt(&mut self, old: &PolicySpec, timer: PolicyTimer) -> Step<()> {
         if !self.track.is_used_by(&self.spec) {
             self.progress.timer = None;
@@ -200,7 +206,8 @@ impl Runs<'_, '_> {
             }
         }
         if self.track.retention(old) != self.track.retention(&self.spec) {
-            // Its rules are outdated, and might delete what the operator now wants to keep.
+            // A running prune has the old rules, and might delete what the operator now wants to
+            // keep.
             self.cancel_pruning()?;
             self.prune_if_lowered()?;
         }
@@ -252,7 +259,8 @@ impl Runs<'_, '_> {
         Ok(())
     }
 
-    /// Gives a task's volumes another turn. A later run has one for them anyway.
+    /// Queues a task's volumes again. This is needed only for the latest run, because a later run
+    /// covers the volumes anyway.
     fn defer(&mut self, task: RunTask) {
         if task.run == self.progress.latest {
             self.progress.deferred.push(task.volumes);
@@ -332,8 +340,9 @@ impl Runs<'_, '_> {
         )
     }
 
-    /// Snapclone may exceed a quota of snapshots, so a tenant's own policy needs this check. An
-    /// open task holds one more snapshot of each volume for a moment, and those do not count.
+    /// Whether the tenant that owns the policy is over its snapshot quota or its trash allowance.
+    /// The MDS lets snapclone exceed a snapshot quota, so the policy has to check it here. Each
+    /// open task briefly holds one extra snapshot per volume, which is not counted.
     fn is_over_quota(&self) -> Step<bool> {
         let Some(tenant) = top_folder(&self.spec.name) else { return Ok(false) };
         let row: TenantRow = self.tx.expect(&tenant.to_owned())?;
@@ -359,7 +368,8 @@ impl Runs<'_, '_> {
         let Some(task) = self.progress.tasks.remove(&id) else { return Ok(()) };
         if let Some(why) = &failure {
             let (survivors, paths) = self.survivors(&task.volumes)?;
-            // A deleted disk must not cost a VM the backup of its others.
+            // A volume of the group was deleted, which may be why the task failed. Retry, so that
+            // the VM's other disks are still backed up.
             if survivors != task.volumes {
                 self.defer(task);
                 return Ok(());
@@ -369,8 +379,9 @@ impl Runs<'_, '_> {
         self.record(&task, failure.as_deref())
     }
 
-    /// A task that has failed applies no rules, but may have made the first copies in its
-    /// repository.
+    /// Records which retention rules now apply in the task's repository. A failed task has not
+    /// applied its rules, but it may have made the first copies there, so its rules are recorded if
+    /// none are known yet.
     fn note_applied_rules(&mut self, ended: &ServiceTaskRow) {
         let Some(run) = ended.work.policy() else { return };
         let keep = run.keep_backups.or(run.keep_snapshots).unwrap_or_default();
@@ -418,8 +429,9 @@ impl Runs<'_, '_> {
             if progress.ended_run.is_none_or(|known| known.number < number) {
                 progress.ended_run = Some(run);
             }
-            // The site record must also learn that the last volumes are gone. But a repository that
-            // has never had a backup may be a typing error, and its task would wait for ever.
+            // Update the site record even after a run without volumes, so that it shows that they
+            // are gone. Skip this if the repository has never had a backup: its name may be a
+            // typing error, and the task would wait for ever.
             let site = self.tx.get::<SiteTasksRow>(&self.spec.repository)?;
             let has_news = run.done > 0 || (run.total == 0 && site.is_some());
             if self.spec.keep_backups.is_some() && has_news {
@@ -436,7 +448,7 @@ fn count<T>(items: &[T]) -> u32 {
     u32::try_from(items.len()).expect("a command has at most 4 MiB")
 }
 
-/// Why a task that has ended has not done its work.
+/// Why an ended task did not succeed, or `None` if it did.
 fn failure_of(id: ServiceTaskId, row: &ServiceTaskRow) -> Option<String> {
     let why = &row.result[..row.result.floor_char_boundary(FAILURE_BYTES_MAX)];
     match row.state {

@@ -1,8 +1,8 @@
 //! Raft snapshots: a point-in-time dump of every table. Format: a version byte, then postcard.
 //!
-//! A dump is a list of pages, and the manifest holds them all. Metadata copies and recoveries use
-//! the same pages. Invariants: all pages reflect the log position in the dump's applied row. The
-//! receiver writes nothing until it has decoded every page.
+//! A dump is a list of pages, and the snapshot's manifest holds them all. Metadata copies and
+//! recoveries use the same page format. Invariants: all pages reflect the log position in the
+//! dump's `AppliedRow`. The receiver writes nothing until it has decoded every page.
 
 use crate::row::{AppliedRow, Row as _};
 use crate::tables::TABLES;

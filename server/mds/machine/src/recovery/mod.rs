@@ -30,14 +30,15 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecoveryCommand {
-    /// Stages page `part`, from 0, of the recovery with this number. Page 0 first discards
-    /// everything staged before. `page` holds rows as [`dump`] writes them.
+    /// Stages page number `part` (counted from 0) of a recovery. Page 0 first discards everything
+    /// that was staged before. `page` holds rows in the format of [`dump`].
     Stage { recovery: u64, part: u32, page: Vec<u8> },
-    /// Replaces the metadata with the `parts` staged pages. It gets a new lead, with this number
-    /// and tag, and a new revision.
+    /// Replaces the metadata with the `parts` staged pages. `lead`, `tag` and `revision` become the
+    /// version of the new metadata.
     Install { recovery: u64, parts: u32, lead: u64, tag: [u8; 16], revision: u64 },
-    /// Records that the recovery with this id is a rival's. If only that made the metadata look
-    /// outdated, a new lead with this tag begins.
+    /// Records that the recovery with this id was done by a rival MDS, and is not part of this
+    /// metadata's history. If the metadata was marked as outdated only because of that recovery,
+    /// the mark is removed and a new lead begins with this tag.
     NoteRival { id: u64, tag: [u8; 16] },
 }
 
@@ -46,13 +47,16 @@ const KEPT: &[Table] =
     &[AppliedRow::TABLE, MdsNodeRow::TABLE, LevelRow::TABLE, StagedRow::TABLE, CounterRow::TABLE];
 /// Tables that a recovery clears and does not restore.
 const FORGOTTEN: &[Table] = &[
-    // Those of the copy may have been used or cancelled since.
+    // Invitations in the copy may have been used or cancelled since it was made.
     InvitationRow::TABLE,
-    // They may have been revoked since. This also keeps them out of metadata copies.
+    // The keys may have been revoked since the copy was made. Listing the table here also keeps
+    // them out of metadata copies.
     PeerKeysRow::TABLE,
-    // Metadata copies are on every data disk and in files, and must not open the backups.
+    // Metadata copies are stored on every data disk and in files, so they must not contain the
+    // secrets that give access to the backups.
     RepositorySecretsRow::TABLE,
-    // It may have ended since, and must not hold the rebuild of a host that is now lost.
+    // The maintenance may have ended since the copy was made, and must not delay the rebuild of a
+    // host that is now lost.
     MaintenanceRow::TABLE,
     LeadRow::TABLE,
     VersionRow::TABLE,
@@ -90,7 +94,8 @@ pub fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step {
             adopt(tx, &first);
             tx.clear_table(StagedRow::TABLE)?;
         }
-        // A recovery may have adopted it since the leader looked.
+        // The recovery is already recorded. This metadata may have adopted it as its own since the
+        // leader proposed the command.
         RecoveryCommand::NoteRival { id, .. } if tx.has::<RecoveryRow>(id)? => {}
         RecoveryCommand::NoteRival { id, tag } => {
             tx.put(id, &RecoveryRow::Rival);
@@ -104,7 +109,7 @@ pub fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step {
     Ok(CommandOutcome::Done)
 }
 
-/// Makes the recovery that a version comes from a part of this metadata's history.
+/// Records the recovery from which `version` descends, if any, as part of this metadata's history.
 pub fn adopt(tx: &mut Tx<'_>, version: &MetadataVersion) {
     if let Some(id) = version.recovery() {
         tx.put(&id, &RecoveryRow::Own);
@@ -114,7 +119,8 @@ pub fn adopt(tx: &mut Tx<'_>, version: &MetadataVersion) {
 fn install(tx: &mut Tx<'_>, rows: Vec<ogee_disk::meta::Row>) -> Step<()> {
     let mut counters: BTreeMap<u8, u64> =
         tx.all::<CounterRow>()?.into_iter().map(|(kind, row)| (kind, row.last)).collect();
-    // The token of a host that joined just before the recovery must not work again.
+    // Keep the used invitations, so that the token of a host that joined just before the recovery
+    // cannot be used again.
     let is_cleared = |table: &&Table| !KEPT.contains(table) && **table != UsedInvitationRow::TABLE;
     for table in TABLES.iter().filter(is_cleared) {
         tx.clear_table(*table)?;

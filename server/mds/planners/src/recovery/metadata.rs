@@ -1,15 +1,16 @@
 //! Rebuilds the metadata from an older copy and the chunkservers' reports. Pure: rows in, rows out.
 //!
-//! A copy from a chunkserver is seconds old, but another copy may be from yesterday. Later changes
-//! have left traces on the chunkservers: copyset memberships, layer fences and seqs, and chunks
-//! with data. [`reconcile`] updates the copy from them and reports what it could not restore.
+//! A copy from a chunkserver is only seconds old, but a copy from a file may be a day old. Later
+//! changes have left traces on the chunkservers: copyset memberships, layer fences and seqs, and
+//! chunks with data. [`reconcile`] updates the copy from these traces, and reports what it could
+//! not restore.
 //!
-//! Invariants, however much is missing:
+//! These invariants hold however old the copy is:
 //! - No id is reused: every counter is raised far above any reported value.
 //! - No seq is reused: the next attach or snapshot calls [`layers::gc::skip_lost_seqs`].
 //! - No attached client shares its epoch with a later client.
-//! - These three hold even if an earlier recovery began with the same copy, and nothing that it
-//!   issued has left a trace: each recovery since the copy adds to the skipped range.
+//! - The three rules above hold even if an earlier recovery began with the same copy and the ids
+//!   that it issued left no trace, because each recovery since the copy widens the skipped range.
 //! - Each chunk with data maps to its copyset, or [`RecoveryFindings::unknown`] names its volume.
 //! - Nothing is deleted: layers and replicas that are not in the copy are kept and reported.
 
@@ -50,11 +51,13 @@ use ogee_mds_machine::{layers, nvme, service_tasks, snapshots, volumes};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// Follows a volume's path in a finding of a recovery. Such a finding needs the operator's consent.
+/// The text that follows a volume's path in a finding about possibly lost segments. A recovery with
+/// such a finding needs the operator's consent.
 pub const MAY_READ_ZEROS: &str = ": a GiB that was first written after the copy may read as zeros";
-/// How many 32-bit ids to skip. Few, because operators type them.
+/// How many 32-bit ids a recovery skips. The number is small because operators have to type these
+/// ids.
 const SHORT_IDS_SKIPPED: u64 = 10;
-/// Generated names that are tried for a volume whose own is taken.
+/// How many generated names are tried for a volume whose own name is taken.
 const NAMES_TRIED: u32 = 1000;
 /// Maximum snapshots recreated per layer. More are not expected between two copies.
 const LOST_SNAPSHOTS_MAX: usize = 64;
@@ -66,7 +69,7 @@ pub struct Replica {
     pub replica: ReplicaId,
     /// Leader flag, term and applied index. The report with the highest tuple wins.
     pub rank: (bool, u64, u64),
-    /// It could not apply its log. It may have chunks that it does not report, like a silent one.
+    /// The replica could not apply its whole log, so it may have chunks that it does not report.
     pub is_behind: bool,
     /// It refuses clients until a salvage ends.
     pub is_salvaging: bool,
@@ -82,11 +85,11 @@ pub struct Layer {
     pub fence: AttachEpoch,
     pub min_seq: VolumeSeq,
     pub newest_seq: VolumeSeq,
-    /// A tombstone: all ids from `layer` up to this one are deleted.
+    /// If set, this report is a tombstone: all layers from `layer` through this id are deleted.
     pub deleted_through: Option<LayerId>,
     pub parent: Option<LayerId>,
     pub chunks: Vec<ChunkIndex>,
-    /// First and last seq of each span that was merged away: their snapshots were deleted.
+    /// The first and last seq of each merged range. The snapshots with those seqs were deleted.
     pub merged: Vec<(VolumeSeq, VolumeSeq)>,
 }
 
@@ -102,7 +105,7 @@ pub struct ChunkserverFacts {
 pub struct RecoveryFindings {
     /// Corrections made to the copy.
     pub changes: Vec<String>,
-    /// Data that exists but could not be restored.
+    /// What could not be restored, or is uncertain, and needs the operator's attention.
     pub unknown: Vec<String>,
 }
 
@@ -118,17 +121,19 @@ pub(super) struct LayerSummary {
     /// A rollback replaced this layer as head.
     pub(super) left: bool,
     parent: Option<LayerId>,
-    /// A faulty client may have sent a chunk to more than its own copyset.
+    /// The copysets that hold each chunk. There can be several, because a faulty client may have
+    /// sent a chunk to the wrong copyset.
     chunks: BTreeMap<ChunkIndex, BTreeSet<CopysetId>>,
     merged: Vec<(VolumeSeq, VolumeSeq)>,
 }
 
-/// Where the data may be that nobody has reported.
+/// Where data may exist that no chunkserver has reported.
 struct Unreported {
-    /// The copysets that may hold some.
+    /// The copysets that may hold unreported data.
     silent: BTreeSet<CopysetId>,
-    /// For each head in their pools, its seq in the copy and its volume's size. Empty unless the
-    /// operator prefers errors to zeros.
+    /// For each head layer in a pool with a copyset that lacks a majority: the layer's seq in the
+    /// copy, and its volume's size. Empty unless the operator has chosen IO errors over reading
+    /// zeros.
     heads: BTreeMap<LayerId, (VolumeSeq, u64)>,
 }
 
@@ -148,8 +153,9 @@ impl LayerSummary {
         let mut start = all.start;
         for (first, after) in merged.chain([(all.end, all.end)]).collect::<BTreeSet<_>>() {
             let end = first.min(all.end);
-            // An earlier recovery has skipped a multiple of this. Copysets report those seqs as
-            // merged, unless the layer had no data until then.
+            // Earlier recoveries skipped a multiple of `RECOVERY_IDS_SKIPPED` seqs, which are not
+            // snapshots. Copysets report those seqs as merged, unless the layer had no data at the
+            // time, so leave them out here too.
             runs.push(end - end.saturating_sub(start) % RECOVERY_IDS_SKIPPED..end);
             start = start.max(after);
         }
@@ -157,10 +163,11 @@ impl LayerSummary {
     }
 }
 
-/// Updates the rows of a copy from the chunkservers' reports. `recoveries` counts those since the
-/// copy was made, including this one. Fails only if the copy is damaged.
+/// Updates the rows of a metadata copy from the chunkservers' reports. `recoveries` is the number
+/// of recoveries since the copy was made, including this one. Fails only if the copy is damaged.
 ///
-/// With `accept_errors`, a segment that silent replicas may hold does not count as unwritten.
+/// With `accept_errors`, a segment that may exist on replicas that have not reported is not treated
+/// as unwritten, so reading it gives the data or an error instead of zeros.
 pub fn reconcile(
     tx: &mut Tx<'_>,
     facts: &[ChunkserverFacts],
@@ -191,12 +198,13 @@ pub fn reconcile(
             }
         }
     }
-    // Skip first: the steps below create layers, snapshots and tasks.
+    // Raise the id counters first, because the steps below create layers, snapshots and tasks.
     let reports = facts.iter().flat_map(|f| &f.layers);
     let highest = reports.map(|l| l.deleted_through.unwrap_or(l.layer).0).max().unwrap_or(0);
     skip_numbers(tx, highest, recoveries)?;
     super::pool_moves::settle(tx, &known, recoveries, now_unix_ms, &mut found)?;
-    // Volumes whose clients may have cached placements that are lost. They must attach again.
+    // Volumes whose clients may have cached segment placements that the copy lacks. Those clients
+    // must attach again.
     let mut ended = BTreeSet::new();
     for (id, known) in &known {
         match tx.get::<LayerRow>(id)? {
@@ -230,12 +238,14 @@ pub fn reconcile(
     }
     unfinished_salvages(tx, facts, now_unix_ms, &mut found)?;
     nvme_exports(tx, &known, &mut found)?;
-    // The copy may not know of a failover, so no replica may continue alone on its word.
+    // The copy may predate a failover, so its record of which replicas are current cannot be
+    // trusted. Forget the record, or a stale replica might be chosen to continue alone.
     for (id, _) in tx.all::<CopysetRow>()? {
         failover::forget_current(tx, id, now_unix_ms)?;
     }
-    // The copy may not know of a salvage, so no backup may build on an earlier snapshot. That
-    // includes snapshots that left no trace, because nothing was written after them.
+    // The copy may predate a salvage, so no incremental backup may build on a snapshot from before
+    // this recovery. That includes snapshots that left no trace because nothing was written after
+    // them.
     for (id, row) in tx.all::<LayerRow>()? {
         let salvaged_at = VolumeSeq(row.seq.max(row.salvaged_at).0 + skipped);
         tx.put(&id, &LayerRow { salvaged_at, ..row });
@@ -243,7 +253,8 @@ pub fn reconcile(
     Ok(found)
 }
 
-/// A host may still wait for an export that has ended since the copy, with writes in its queue.
+/// Ends the NVMe exports of volumes that may have changed hands since the copy was made. A host may
+/// still be waiting for such an export, with stale writes in its queue.
 fn nvme_exports(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
     let is_left = |head| known.get(&head).is_some_and(|layer| layer.left || layer.gone);
     for ended in nvme::hooks::after_recovery(tx, is_left)? {
@@ -262,8 +273,8 @@ fn nvme_exports(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -
     Ok(())
 }
 
-/// Begins the salvages again that the copy does not know. Otherwise their copysets would serve
-/// clients without the flattens that they have missed.
+/// Restarts the salvages that began after the copy was made and have not finished. Otherwise their
+/// copysets would serve clients without first repeating the flattens that they have missed.
 fn unfinished_salvages(
     tx: &mut Tx<'_>,
     facts: &[ChunkserverFacts],
@@ -286,7 +297,8 @@ fn unfinished_salvages(
     Ok(())
 }
 
-/// The copysets whose silent replicas may have writes that the others lack, with their pools.
+/// The copysets, with their pools, for which the replicas that have not reported may hold committed
+/// writes that the others lack.
 fn without_majority(tx: &Tx<'_>, facts: &[ChunkserverFacts]) -> Step<BTreeMap<CopysetId, PoolId>> {
     let current = facts.iter().flat_map(|f| &f.replicas).filter(|r| !r.is_behind);
     let alone = current.clone().filter(|r| r.voters.keys().eq([&r.replica]));
@@ -305,8 +317,9 @@ fn without_majority(tx: &Tx<'_>, facts: &[ChunkserverFacts]) -> Step<BTreeMap<Co
     Ok(found)
 }
 
-/// Names the volumes that may have a segment which nobody has reported. It looks like an unwritten
-/// one, and errors for all of those hit every thin volume. So the operator must choose.
+/// Reports the volumes that may have a segment which no chunkserver has reported. Such a segment
+/// cannot be told from an unwritten one. Returning IO errors for all of them would affect every
+/// thinly provisioned volume, so the operator must choose between errors and zeros.
 fn volumes_in_doubt(
     tx: &Tx<'_>,
     pools: &BTreeSet<PoolId>,
@@ -347,8 +360,9 @@ fn chunkserver(
     skip(tx, Counter::Chunkserver, host.id.0.into())
 }
 
-/// Handles a pool of which no replica is left. It stays if it has volumes: all its replicas may
-/// have moved to disks that are silent, and that the copy does not know.
+/// Handles a pool of the copy for which no replica has reported, because it may have been removed
+/// since. The pool is kept if it has volumes: all its replicas may have moved to disks that have
+/// not reported and that the copy does not list.
 fn removed_pool(
     tx: &mut Tx<'_>,
     id: PoolId,
@@ -364,7 +378,8 @@ fn removed_pool(
     if is_reported || !replicas().any(|replica| replica.created) {
         return Ok(());
     }
-    // Copysets that were added after the copy may have its data. They must stay in this pool.
+    // Copysets that were added after the copy may hold the pool's data. In that case keep the pool,
+    // so that they are assigned to it.
     for report in facts.iter().flat_map(|f| &f.layers).filter(|it| !it.chunks.is_empty()) {
         if tx.get::<LayerRow>(&report.layer)?.is_some_and(|layer| layer.pool == id) {
             return Ok(());
@@ -375,7 +390,8 @@ fn removed_pool(
     let reporting: BTreeSet<_> = facts.iter().map(|f| f.host.id).collect();
     if replicas().all(|replica| reporting.contains(&replica.chunkserver)) {
         if unless_refused(pools::run(tx, &PoolCommand::Remove { name: name.clone() }))?.is_some() {
-            // A recovery orders no deletion. A replica that turns up is an orphan.
+            // A recovery must never order a deletion, so drop the orders to delete the pool's
+            // replicas. A replica that turns up later is reported as an orphan.
             for (key, _) in tx.all::<RetiredRow>()? {
                 if copysets.contains_key(&key.0) {
                     tx.delete::<RetiredRow>(&key);
@@ -384,7 +400,8 @@ fn removed_pool(
             found.changes.push(format!("pool {name}: it was removed after the copy was made"));
             return Ok(());
         }
-        // A new pool has its name. Its volumes must not be placed in copysets that are gone.
+        // If a new pool has taken the name, rename the old one. Otherwise the new pool's volumes
+        // would be placed in copysets that no longer exist.
         let former = format!("removed-{}", id.0);
         if is_reused && !tx.has::<PoolNameRow>(&former)? {
             found.changes.push(format!("pool {name}: it was recreated; the old one is {former}"));
@@ -395,7 +412,7 @@ fn removed_pool(
         }
     }
     found.unknown.push(if is_reused && row.name == name {
-        // To remove this pool would delete the data of the new copysets.
+        // Do not advise removing this pool, because that would delete the data of the new copysets.
         format!(
             "pool {name}: only copysets that are newer than the copy have reported; start its \
              other disks; if you had recreated the pool, you need a newer copy"
@@ -410,8 +427,8 @@ fn removed_pool(
     Ok(())
 }
 
-/// Updates the copyset rows to the memberships that the groups have committed. Returns the copysets
-/// that nobody reported in full.
+/// Updates the copyset rows to the memberships that the Raft groups have committed. Returns the
+/// copysets for which no up-to-date replica has reported.
 fn copysets(
     tx: &mut Tx<'_>,
     facts: &[ChunkserverFacts],
@@ -489,7 +506,8 @@ fn members(
     let old = old.unwrap_or(CopysetRow { pool, conf_epoch: 0, replicas: vec![] });
     let before: BTreeSet<ReplicaId> = old.replicas.iter().map(|r| r.replica).collect();
     let now: BTreeSet<ReplicaId> = voters.keys().copied().collect();
-    // After a failover, the other member only has to catch up.
+    // If a pair has lost one voter in a failover, that replica is still a member and only has to
+    // catch up.
     if before == now || (before.len() == PAIR as usize && now.is_subset(&before)) {
         return Ok(());
     }
@@ -497,7 +515,8 @@ fn members(
         true => format!("{id}: it was made after the copy"),
         false => format!("{id}: its replicas had moved after the copy was made"),
     });
-    // An outdated number would make the MDS delete the new replicas.
+    // Raise the pool's replica count if it has grown. With the outdated count, the MDS would delete
+    // the new replicas as surplus.
     let wanted: PoolRow = tx.expect(&pool)?;
     if voters.len() > before.len().max(wanted.replicas as usize) {
         let replicas = u32::try_from(voters.len()).unwrap_or(u32::MAX);
@@ -608,7 +627,8 @@ fn layer(
     }
     let seq = known.min_seq.max(known.newest_seq);
     if row.head && seq >= row.salvaged_at {
-        // The seqs that were skipped after an earlier recovery are no snapshots.
+        // Apply the seq skip of an earlier recovery first, so that the skipped seqs are not
+        // mistaken for snapshots below.
         gc::skip_lost_seqs(tx, id, &mut row)?;
     }
     if row.head && seq > row.seq {
@@ -637,7 +657,8 @@ fn layer(
     Ok(placed)
 }
 
-/// Hides the snapshots of a layer that is gone, because a clone of one would read zeros.
+/// Hides the snapshots of a layer that the copysets have deleted, because a clone of such a
+/// snapshot would read zeros.
 fn hide_snapshots(
     tx: &mut Tx<'_>,
     layer: LayerId,
@@ -684,8 +705,8 @@ fn deleted_snapshots(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
     Ok(())
 }
 
-/// Warns of staging volumes whose restores may have ended after the copy was made.
-/// They look like litter, but a guest may have written to them since.
+/// Warns of staging volumes whose restores may have finished after the copy was made. They look
+/// like leftovers of a failed restore, but a guest may have written to them since.
 fn finished_restores(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
     for (id, row) in tx.all::<VolumeRow>()? {
         if row.is_deleted() || !is_staging(&row.name) {
@@ -698,8 +719,8 @@ fn finished_restores(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
             None => true,
         };
         if may_have_ended {
-            // Under its old name, the next restore would take it over, and no policy would cover
-            // it.
+            // Rename the volume. Under its staging name, the next restore would overwrite it, and
+            // no policy would protect it.
             let kept = name.clone() + &staging[name.len()..].replace("restoring", "recovered");
             if unless_refused(lifecycle::rename(tx, &staging, &kept, false))?.is_some() {
                 staging = kept;
@@ -727,9 +748,9 @@ fn mirrors(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Ste
     Ok(())
 }
 
-/// Handles volumes that were rolled back after the copy was made. The copy lacks the new head, and
-/// the old head's data after its last snapshot may be freed. So the volume gets a new head on that
-/// snapshot.
+/// Handles volumes that were rolled back after the copy was made. The copy lacks the new head
+/// layer, and what was written to the old head after its last snapshot may have been freed. So the
+/// volume gets a new head on top of that snapshot.
 fn heads_left_behind(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
     for (id, _) in known.iter().filter(|(_, known)| known.left && !known.gone) {
         let Some(row) = tx.get::<LayerRow>(id)?.filter(|row| row.head && !row.dropping) else {
@@ -757,8 +778,9 @@ fn heads_left_behind(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindin
     Ok(())
 }
 
-/// Keeps items in the copy's trash from expiring, because they may have been recovered and be in
-/// use. A volume with a newer client leaves the trash. For all others the retention starts again.
+/// Keeps the items in the copy's trash from being purged, because they may have been undeleted
+/// since and be in use. A volume that a newer client has attached leaves the trash. For all other
+/// items, the retention period starts again.
 fn trash(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<()> {
     let now_ms = volumes::trash_clock_ms(tx)?;
     for (id, mut deleted) in tx.all::<DeletedVolumeRow>()? {
@@ -788,8 +810,9 @@ fn trash(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<
 
 /// Gives a volume from the trash a path, as close to its `old` one as possible, and returns it.
 pub(super) fn give_path(tx: &mut Tx<'_>, id: VolumeId, old: &str) -> Step<String> {
-    // A volume or a folder may have its name by now. If a volume has the name of one of its
-    // folders, it goes into the root folder. The last names are short, so only use refuses them.
+    // Another volume or a folder may have taken the name by now. If a volume has taken the name of
+    // one of its folders, try the root folder. The generated names are short enough to be valid, so
+    // they fail only if they are taken.
     let name = old.rsplit_once('/').map_or(old, |(_, name)| name);
     let close = [old.to_owned(), format!("{old}-{id}"), format!("{name}-{id}")];
     for path in close.into_iter().chain((1..NAMES_TRIED).map(|n| format!("recovered-{id}-{n}"))) {
@@ -886,10 +909,12 @@ fn segments(
             copysets.push(homes.of(tx, at, chunks.get(&at).copied())?);
         }
         let living = copysets.iter().copied().filter(|id| homes.pool.contains(id)).collect();
-        // The segment is open at once, or its data would read as zeros while a copyset is down. No
-        // writer with an older seq can learn of it, because the attach ends.
+        // Make the segment usable at once, without waiting for the seal. Otherwise its data would
+        // read as zeros while a copyset is down. This is safe because the volume's attach ends, so
+        // no writer with an older seq can learn of the segment.
         segments::seal_segment(tx, id, row, index, &living)?;
-        // The snapshots and clones of the copy do not need a segment that is merely in doubt.
+        // A segment without reported chunks can only have been written after the copy was made, so
+        // keep it out of the copy's snapshots and clones.
         let seq = if chunks.is_empty() { seq_of_copy } else { VolumeSeq(0) };
         tx.put(&(id, index), &SegmentRow { copysets, seq, sealing: None });
         row.segments += 1;
@@ -911,12 +936,12 @@ fn segments(
 }
 
 /// Chooses copysets for the chunks of segments that the copy lacks. A wrong guess would read as
-/// zeros, so in doubt a chunk counts as lost.
+/// zeros, so a chunk that could be in several copysets is treated as lost, and gives IO errors.
 struct ChunkHomes {
     pool: Vec<CopysetId>,
-    /// Those of `pool` that may hold more than they have reported.
+    /// The copysets in `pool` that may hold chunks which they have not reported.
     silent: Vec<CopysetId>,
-    /// Made for the first chunk in doubt.
+    /// The placeholder copyset for lost chunks. It is created when the first one is found.
     lost: Option<CopysetId>,
 }
 
@@ -928,7 +953,7 @@ impl ChunkHomes {
         Ok(Self { pool, silent, lost: None })
     }
 
-    /// The copyset for chunk `at` of a segment, which `holders` have reported.
+    /// The copyset for chunk `at` of a segment. `holders` are the copysets that have reported it.
     fn of(
         &mut self,
         tx: &mut Tx<'_>,
@@ -972,7 +997,7 @@ fn attaches(
             row.migration = None;
             taking::mark_unclean(tx, row.layer)?;
         } else if fence > row.epoch && fence.continues(row.epoch) {
-            // That is the fence of a pool move's switch, not of a new client.
+            // The switch of a pool move raised this fence, so the same client is still attached.
             row.attached = row.attached.map(|attached| AttachRow { epoch: fence, ..attached });
             row.migration = None;
         } else if fence > row.epoch {
