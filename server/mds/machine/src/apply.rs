@@ -83,7 +83,8 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
         migration::note_host(tx, *volume, to.holder, &caller.name)?;
     }
     match envelope.command {
-        // It replaces all rows, and no quota may stand in its way.
+        // A recovery replaces all rows, so recount the usage. It must not be refused because of a
+        // quota.
         Command::Recovery(RecoveryCommand::Install { .. }) => quotas::recount(tx)?,
         _ => {
             selection::follow(tx)?;

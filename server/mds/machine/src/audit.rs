@@ -3,7 +3,7 @@
 use std::fmt;
 use std::fmt::{Debug, Write};
 
-/// Enough for a group of 64 volumes with ordinary names.
+/// The maximum length of the text. It is enough for a group of 64 volumes with ordinary names.
 const OBJECT_BYTES_MAX: usize = 8192;
 
 struct Bounded(String);

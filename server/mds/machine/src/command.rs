@@ -98,7 +98,7 @@ pub enum Command {
         snapshot: VolumeSnapshotId,
         new_path: String,
         create_parents: bool,
-        /// `None`: that of the snapshot.
+        /// `None` means the size of the snapshot.
         size_bytes: Option<u64>,
         labels: Labels,
     },
@@ -159,12 +159,13 @@ pub enum Command {
         options: VolumeOptionsRow,
         labels: Labels,
         backup: BackupRow,
-        /// The volume's segments cycle through these placements.
+        /// The copysets for the volume's segments. The segments use these placements in rotation.
         placements: Vec<Vec<CopysetId>>,
         /// Makes it a clone, with this snapshot's pool and sector size.
         parent: Option<VolumeSnapshotId>,
     },
-    /// A layer no longer needs its backup, if the counter of `salvages` still has this value.
+    /// Records that a lazily restored layer no longer needs its backup. Fails if the salvage
+    /// counter no longer equals `salvages`.
     CompleteBackup { layer: LayerId, salvages: u64 },
     /// A node became leader. Its metadata versions carry this random tag; see
     /// [`crate::cluster::version`].
@@ -187,11 +188,11 @@ pub enum Command {
     Trash(TrashCommand),
     /// Pauses or resumes rebalancing. Rebuilds continue.
     PauseRebalance { paused: bool },
-    /// Limits moves for balance and drains. 0 lifts the limit.
+    /// Limits the bandwidth of moves for rebalancing and draining. 0 removes the limit.
     LimitRebalance { bytes_per_second: u64 },
     /// These are the cluster's problems now; see [`crate::cluster::events`].
     RecordProblems { problems: Vec<RecordedProblem> },
-    /// Starts a move that only removes a replica, or names another replica for it.
+    /// Starts a move that only removes a replica, or changes which replica such a move removes.
     StartRemoval { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
     /// The Raft group has committed a membership without this replica.
     FinishRemoval { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
@@ -203,7 +204,7 @@ pub enum Command {
     SetLabels { path: String, snapshot: Option<String>, set: Labels, remove: Vec<String> },
     /// See [`crate::access`].
     Access(AccessCommand),
-    /// A task deletes something by itself; see [`crate::cluster::events`].
+    /// Records that a task has deleted something automatically; see [`crate::cluster::events`].
     RecordDeletion(RecordedDeletion),
     /// See [`crate::attach::migration::begin`].
     BeginMigration {
@@ -216,7 +217,7 @@ pub enum Command {
     HandOverVolume { path: String, to: Option<Owner>, only_if_free: bool },
     /// See [`crate::volumes::replacement`].
     ReplaceContent(Replacement),
-    /// Makes the source of a replacement.
+    /// Creates the staging volume whose content will replace that of another volume.
     StageContent(StagedContent),
     /// See [`crate::volumes::adoption::set`].
     SetOrigin { volume: VolumeId, snapshot: VolumeSnapshotId, origin: Origin },
@@ -232,9 +233,9 @@ pub enum Command {
     Disk(DiskCommand),
     /// Switches the metrics of all servers on or off.
     SetMetrics { on: bool },
-    /// Allows one switch to another pool. See [`crate::attach::holds`].
+    /// Begins a write hold, which allows one switch to another pool. See [`crate::attach::holds`].
     BeginHold { volume: VolumeId, token: u64 },
-    /// Forbids that switch, unless it has happened.
+    /// Ends a write hold, so that its switch is refused if it has not happened yet.
     EndHold { volume: VolumeId, token: u64 },
     /// See [`crate::access::peers`].
     Peer(Box<PeerCommand>),

@@ -404,7 +404,8 @@ impl StateMachine for MdsMachine {
         let applied = self.applied.to_raft();
         let sync = move || match shared.store.sync() {
             Ok(()) => Ok(applied),
-            // The log keeps its entries until a later checkpoint finds room.
+            // If the disk is full, report no progress, so that the log keeps its entries until a
+            // later checkpoint succeeds.
             Err(error) if error.kind() == StoreErrorKind::NoSpace => Ok(Applied::default()),
             Err(error) => Err(error.into()),
         };
@@ -431,7 +432,8 @@ impl StateMachine for MdsMachine {
         let rows = rows.map_err(|e| failed(verb, e))?;
         let shared = self.shared.clone();
         let row = blocking("install metadata", move || {
-            // A replica continues after a failed install, so a refusal must leave its rows alone.
+            // Check before changing anything, because a replica keeps running with its old rows
+            // after a failed install.
             if let Some(row) = rows.iter().find(|row| row.table == LevelRow::TABLE.number) {
                 level::check(decode_row::<LevelRow>(&row.value)?.0)?;
             }

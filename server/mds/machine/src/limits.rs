@@ -1,7 +1,8 @@
 //! The limits that several modules of this crate must agree on. A limit with one user is in that
 //! user's file.
 
-/// Labels of one volume or snapshot. They are part of its row, which every listing reads.
+/// The maximum number of labels of one volume or snapshot. They are part of its row, which every
+/// listing reads.
 pub const LABELS_MAX: usize = 32;
 /// The cluster automatically flattens a layer with this many ancestors.
 pub(crate) const FLATTEN_DEPTH: u32 = 32;
@@ -16,7 +17,7 @@ pub const SERVICE_TASKS_KEPT_MAX: u64 = 1024;
 /// tasks must not starve.
 pub(crate) const FLATTENS_MAX: usize = 16;
 
-/// Gateways of one export. Each costs every host several connections.
+/// The maximum number of gateways of one export. Each costs every host several connections.
 pub const NVME_PATHS_MAX: usize = 8;
 
 /// Allowed hosts of one export.

@@ -55,7 +55,8 @@ pub enum Counter {
     MdsNode = 44,
     /// The revision of the last withdrawal.
     Withdrawal = 90,
-    /// The tokens of `ogee setup` that expire by this time, in Unix milliseconds, are cancelled.
+    /// Tokens of `ogee setup` whose expiry is at or before this time, in Unix milliseconds, are
+    /// cancelled.
     SetupTokensVoid = 170,
     /// Raised whenever a salvage begins or ends.
     Salvage = 77,

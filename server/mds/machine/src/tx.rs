@@ -52,7 +52,7 @@ type Scan<R> = Result<Vec<(<R as Row>::Key, R)>, RowError>;
 /// The rows as one command sees and changes them.
 pub struct Tx<'a> {
     store: &'a dyn MetaStore,
-    /// Only readers have it.
+    /// The in-memory copy of frequently read tables. Only readers use it, not commands.
     resident: Option<&'a EncodedTables>,
     changes: BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>,
 }

@@ -1,10 +1,11 @@
 //! [`Announcer`]: decides what to tell one notification target, and when (ADR 0058).
 //!
-//! There is no queue of messages. A message is the difference between the problems that exist and
-//! those that the target has heard of, so a receiver that was down for hours gets one message.
+//! There is no queue of messages. A message is the difference between the problems that exist now
+//! and the problems that the target was last told about, so a receiver that was down for hours gets
+//! only one message.
 //!
-//! Invariants: every problem that lasts for the target's delay is sent, and so is its end. Time
-//! enters only as the duration since the last call, so the wall clock plays no part.
+//! Invariants: every problem that lasts for the target's delay is sent, and so is its end. The only
+//! input of time is the duration since the last call, so a jump of the wall clock has no effect.
 
 use crate::health::{ProblemKind, SUMMARY_SUBJECT};
 use ogee_mds_machine::cluster::events::{RecordedProblem, Severity};
@@ -12,28 +13,31 @@ use ogee_mds_machine::notify::rows::{FailedBackup, FailedBackupsRow, NotifyProgr
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A change waits this long for others of the same incident, unless the delay is shorter.
+/// How long a change is held back, so that related changes go into the same message. A shorter
+/// delay of the target takes precedence.
 const GATHER: Duration = Duration::from_secs(5);
-/// A problem has ended when it has been absent for twice the delay. Each time that it returns, this
-/// time is multiplied by the factor, up to the maximum.
+/// A problem has ended when it has been absent for twice the target's delay. To damp flapping, each
+/// recurrence multiplies that time by `FLAP_FACTOR`, up to `QUIET_MAX`.
 const FLAP_FACTOR: u32 = 4;
 const QUIET_MAX: Duration = Duration::from_hours(1);
-/// A problem that stays away for this long starts afresh.
+/// After a problem has been absent for this long, its earlier recurrences no longer count.
 const FORGOTTEN_AFTER: Duration = Duration::from_hours(6);
 /// At most this many ended problems are remembered.
 const ENDED_MAX: usize = 200;
-/// A new leader needs this long to notice again what its predecessor has announced.
+/// How long a new leader may take to detect the problems that its predecessor announced. They are
+/// not reported as resolved during this time.
 const NEW_LEADER_GRACE: Duration = Duration::from_secs(30);
-/// After a burst of this many messages, a target gets one in each interval.
+/// The rate limit: a target gets up to `BURST` messages at once, and then one per
+/// `MESSAGE_INTERVAL`.
 const BURST: u32 = 10;
 const MESSAGE_INTERVAL: Duration = Duration::from_mins(5);
 /// Failed backups alone cause at most one message in this time.
 const BACKUP_INTERVAL: Duration = Duration::from_mins(30);
-/// The pause after a failed delivery doubles from the first value to the second.
+/// The delay after a failed delivery starts at `RETRY_MIN` and doubles up to `RETRY_MAX`.
 const RETRY_MIN: Duration = Duration::from_secs(2);
 const RETRY_MAX: Duration = Duration::from_mins(5);
 
-/// What has happened to a problem since the target last heard of it.
+/// What has happened to a problem since the target was last told about it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProblemChange {
     Began,
@@ -47,7 +51,7 @@ pub enum ProblemChange {
 pub struct Notice {
     /// New problems first, and among them the most severe.
     pub changes: Vec<(ProblemChange, RecordedProblem)>,
-    /// The problems that the target has heard of before, and that continue.
+    /// The problems that the target already knows about, and that continue.
     pub continuing: Vec<RecordedProblem>,
     /// How many backups have failed since the last message, and the newest of them.
     pub failed_backup_count: u64,
@@ -57,19 +61,19 @@ pub struct Notice {
 #[derive(Debug)]
 struct TrackedProblem {
     problem: RecordedProblem,
-    /// How long it has been present, in total, since it last ended.
+    /// The total time for which the problem has been present since it last ended.
     present: Duration,
-    /// How long it has been absent without a break.
+    /// How long the problem has been continuously absent.
     absent: Duration,
-    /// Absence does not count until this has run out.
+    /// What is left of `NEW_LEADER_GRACE`. Absence is not counted until this reaches zero.
     grace: Duration,
-    /// It has lasted for the delay, and has not ended since.
+    /// The problem has lasted for the target's delay, and has not ended since.
     is_open: bool,
-    /// The target assumes that it is open.
+    /// The target was told that the problem began, and has not been told that it ended.
     is_announced: bool,
-    /// It has been open, and the target has not heard of that.
+    /// The problem has been open, and the target has not been told yet.
     is_unreported: bool,
-    /// How often it has opened.
+    /// How many times the problem has opened.
     episodes: u32,
 }
 
@@ -96,7 +100,7 @@ impl TrackedProblem {
         }
     }
 
-    /// How long it must be absent to count as ended.
+    /// How long the problem must be absent to count as ended.
     fn quiet_time(&self, delay: Duration) -> Duration {
         let factor = FLAP_FACTOR.saturating_pow(self.episodes.saturating_sub(1));
         delay.saturating_mul(2).saturating_mul(factor).min(QUIET_MAX)
@@ -109,7 +113,7 @@ fn key_of(problem: &RecordedProblem) -> ProblemKey {
     (problem.kind.clone(), problem.subject.clone())
 }
 
-/// What one target has been told, and what it has yet to hear.
+/// What one target has been told, and what remains to be sent to it.
 #[derive(Debug)]
 pub struct Announcer {
     min_severity: Severity,
@@ -119,7 +123,8 @@ pub struct Announcer {
     failed_backups_told: u64,
     /// How long something has been waiting to be sent.
     waited: Duration,
-    /// Each message adds [`MESSAGE_INTERVAL`], and passing time pays it off.
+    /// The level of the rate limiter's leaky bucket. Each message adds [`MESSAGE_INTERVAL`], and
+    /// elapsed time is subtracted.
     debt: Duration,
     backup_pause: Duration,
     retry_pause: Duration,
@@ -127,7 +132,7 @@ pub struct Announcer {
 }
 
 impl Announcer {
-    /// Continues from what the target has been told.
+    /// Creates an announcer that continues from `told`, the stored record of earlier deliveries.
     pub fn new(min_severity: Severity, delay: Duration, told: &NotifyProgress) -> Self {
         let restored = |problem: &RecordedProblem| {
             let tracked = TrackedProblem {
@@ -153,7 +158,8 @@ impl Announcer {
         }
     }
 
-    /// Takes the present problems and failed backups, `elapsed` after the previous call.
+    /// Updates the state from the current problems and failed backups. `elapsed` is the time since
+    /// the previous call.
     pub fn observe(
         &mut self,
         elapsed: Duration,
@@ -175,7 +181,8 @@ impl Announcer {
     }
 
     fn note_present(&mut self, elapsed: Duration, problems: &[RecordedProblem]) {
-        // The first passes within seconds, and a tenant can cause the others at will.
+        // Never send these kinds. `ReportsAwaited` clears within seconds, and a tenant could cause
+        // the other two at will.
         let ignored = [
             ProblemKind::ReportsAwaited,
             ProblemKind::TenantClientTrouble,
@@ -202,7 +209,8 @@ impl Announcer {
     }
 
     fn note_absent(&mut self, elapsed: Duration, problems: &[RecordedProblem]) {
-        // While the list is incomplete, a missing problem has not necessarily ended.
+        // While one of these problems exists, the list is incomplete, so a problem that is missing
+        // from it has not necessarily ended.
         let blinding = [ProblemKind::ReportsAwaited, ProblemKind::MetadataOutdated];
         if problems.iter().any(|problem| is_one_of(problem, &blinding)) {
             return;
@@ -250,15 +258,16 @@ impl Announcer {
             || (self.untold_backups() > 0 && self.backup_pause.is_zero())
     }
 
-    /// Whether guests have begun to wait, and the target knows of no such problem.
+    /// Whether guest IO has stalled and the target has not been told of any stall. Such a message
+    /// bypasses the rate limit.
     fn is_urgent(&self) -> bool {
         let stalls =
             || self.problems.values().filter(|it| it.problem.severity == Severity::Stalled);
         stalls().any(|it| it.is_open) && !stalls().any(|it| it.is_announced)
     }
 
-    /// The message to send now, if any. Report its fate with [`Self::delivered`] or
-    /// [`Self::failed`] before you ask again.
+    /// The message to send now, if any. Report the result with [`Self::delivered`] or
+    /// [`Self::failed`] before calling this again.
     pub fn due(&self) -> Option<Notice> {
         let is_allowed = self.debt <= MESSAGE_INTERVAL * (BURST - 1) || self.is_urgent();
         let is_time = self.waited >= GATHER.min(self.delay) && self.retry_pause.is_zero();
@@ -315,7 +324,7 @@ impl Announcer {
         self.failures
     }
 
-    /// What a successor needs in order to continue.
+    /// The state to store, from which the next MDS leader continues.
     pub fn progress(&self, delivered_unix_ms: u64) -> NotifyProgress {
         let announced = self.problems.values().filter(|it| it.is_announced);
         NotifyProgress {

@@ -2,9 +2,10 @@
 //! Pure; the MDS leader calls it once a second.
 //!
 //! Invariants:
-//! - Leadership moves only to an heir that the health model names.
-//! - Afterwards the source still leads at least as many per byte as the target, so balancing
-//!   converges. A leader that is out, slow or badly connected hands over in any case.
+//! - Leadership moves only to an *heir*: a replica that the health model considers fit to lead.
+//! - After a transfer, the old leader's disk still leads at least as many copysets per byte as the
+//!   new leader's, so balancing converges. A leader that is out, slow or badly connected hands over
+//!   regardless of the balance.
 //! - At most [`HAND_OVERS_MAX`] transfers run at once, because each briefly pauses its copyset.
 
 use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
@@ -20,7 +21,7 @@ pub struct LedCopyset {
     pub leader: ChunkserverId,
     /// The replicas that could take over now.
     pub heirs: Vec<ReplicaRow>,
-    /// Any heir is better than the leader.
+    /// The leader must hand over, even if that makes the balance worse.
     pub must_leave: bool,
 }
 

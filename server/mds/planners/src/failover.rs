@@ -1,8 +1,9 @@
-//! Decides which of two replicas continues alone, and when the copyset is whole again. Pure.
-//! `docs/internals/two-replicas.md` has the argument.
+//! Decides which of two replicas continues alone, and when the copyset has both its voters again.
+//! Pure. `docs/internals/two-replicas.md` explains why this is safe.
 //!
-//! Invariants: after a grant, no other replica gets one before a leader of a later term has
-//! reported that all members vote. Times and preferences decide only how soon guests continue.
+//! Invariant: after one replica has been granted the right to continue alone, no other replica gets
+//! a grant until a leader of a later term has reported that all members vote. Safety does not
+//! depend on the timeouts and preferences here, which only decide how soon guest IO resumes.
 
 use crate::health::SILENCE_MAX;
 use ogee_common::id::{CopysetId, ReplicaId};
@@ -17,17 +18,20 @@ use std::time::Duration;
 
 /// How long a replica waits for a partner that has stopped for maintenance.
 const WAIT_FOR_STOPPED: Duration = Duration::from_secs(2);
-/// The same for one that is dead or cut off. A restart and an election take less.
+/// How long it waits for a partner that is dead or cut off. This is longer than a restart or an
+/// election takes.
 const WAIT_FOR_ABSENT: Duration = Duration::from_secs(4);
-/// The same for one that reports, but does not ask to continue: it is starting, or its disk hangs.
+/// How long it waits for a partner that sends heartbeats but does not ask to continue alone. Such a
+/// partner is starting, or its disk hangs.
 const WAIT_FOR_RUNNING: Duration = Duration::from_secs(7);
-/// The same for one that the MDS reaches, if it does not reach the replica that waits. Clients
-/// would not reach that either, so the partner gets the time to win.
+/// How long it waits if the MDS can reach the partner, but not the waiting replica. Clients
+/// probably cannot reach the waiting replica either, so the partner gets time to be chosen first.
 const WAIT_IF_OUT_OF_REACH: Duration = Duration::from_secs(12);
-/// Granted terms are multiples of this, and further ahead than elections get in the meantime.
+/// Granted terms are multiples of this. They are so far ahead of the current term that elections do
+/// not reach them before the grant is used.
 const TERM_STEP: u64 = 1024;
 
-/// Whether large packets get from the MDS to a chunkserver and back, if only through a relay.
+/// Whether large packets get from the MDS to a chunkserver and back, directly or through a relay.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Reach {
     #[default]
@@ -36,32 +40,35 @@ pub enum Reach {
     Missed,
 }
 
-/// What the MDS knows of the other voter.
+/// What the MDS knows about the partner of a replica that asks to continue alone.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Partner {
-    /// The age of its chunkserver's last heartbeat.
+    /// The age of the last heartbeat from the partner's chunkserver.
     pub silent: Duration,
-    /// How long it has been waiting itself.
+    /// How long the partner has been waiting for the asking replica.
     pub stalled: Duration,
     pub is_damaged: bool,
-    /// Its chunkserver has yet to create it.
+    /// The partner's chunkserver has not created the replica yet.
     pub is_new: bool,
     pub in_maintenance: bool,
-    /// The asking replica is about to stop too. A failover would only make its partner stale.
+    /// The whole cluster is shutting down, so the asking replica is about to stop too. A failover
+    /// would only make the partner stale.
     pub is_shutdown: bool,
-    /// It wins if both ask. All copysets must agree on the host.
+    /// The partner is chosen if both replicas ask. All copysets must prefer the same host.
     pub is_preferred: bool,
-    /// How long the probes from the asking replica to it have failed.
+    /// How long the probes from the asking replica to the partner have been failing.
     pub cut_for: Duration,
     pub reach: Reach,
-    /// That of the asking replica.
+    /// Whether the MDS can reach the asking replica.
     pub own_reach: Reach,
 }
 
 impl Partner {
-    /// Whether a replica that has waited this long should continue without it.
+    /// Whether a replica that has waited this long should continue without this partner.
     pub fn is_given_up(&self, waited: Duration) -> bool {
-        // Behind a wrong MTU, a leader still replicates. No write gets to it, so no replica waits.
+        // With a wrong MTU, the partner may still lead and send small packets, while no client
+        // write reaches it. No replica is then waiting, so rely on the probes instead of on
+        // `waited`.
         let is_out_of_reach = self.cut_for >= WAIT_FOR_ABSENT
             && (self.own_reach, self.reach) == (Reach::Reached, Reach::Missed)
             && !self.is_new;
@@ -102,13 +109,14 @@ impl PairState {
         self.row.replicas.iter().copied().chain(added).find(|r| r.replica.0 == id)
     }
 
-    /// The grant for a replica that has given up its partner. `None` if it may be stale, or has
-    /// yet to use its last grant.
+    /// The grant for a replica that has waited long enough for its partner. Returns `None` if the
+    /// replica may be stale, or has not used its previous grant yet.
     pub fn grant(&self, report: &CopysetReport) -> Option<FailoverStep> {
         let replica = self.replica(report.replica)?.replica;
         let granted = match self.failover {
             None if self.wanted == PAIR => 0,
-            // The third replica may take hours.
+            // The pool wants more replicas, but the copyset still has only two. Allow a failover,
+            // because adding the third may take hours.
             None if self.wanted > PAIR && self.row.replicas.len() == PAIR as usize => 0,
             Some(known) if known.sole == Some(replica) => {
                 (report.term > known.term).then_some(known.term)?
@@ -120,17 +128,19 @@ impl PairState {
         Some(FailoverStep::Grant { replica, term })
     }
 
-    /// The failover, if the report is newer than its grant.
+    /// The copyset's failover, if the report comes from a later term than the failover's grant.
     fn failover_before(&self, report: &CopysetReport) -> Option<FailoverRow> {
         self.failover.filter(|known| report.term > known.term)
     }
 
-    /// What follows from the committed members that a leader reports.
+    /// The step that follows from the committed membership in a leader's report: ending the
+    /// failover, or recording one that the metadata has forgotten.
     pub fn review(&self, report: &CopysetReport) -> Option<FailoverStep> {
         let known = self.failover_before(report)?;
         let members: BTreeSet<u64> = self.row.replicas.iter().map(|r| r.replica.0).collect();
         if members == report.voters.iter().copied().collect() {
-            // A replica that is in a later term can no longer use its grant.
+            // End the failover only when the sole replica is in this later term too, because it can
+            // then no longer use its grant.
             let is_void = known.sole.is_none_or(|ReplicaId(sole)| {
                 members.contains(&sole)
                     && (sole == report.replica || report.followers.contains(&sole))
@@ -138,7 +148,8 @@ impl PairState {
             return (is_void && self.stray(report).is_none()).then_some(FailoverStep::End);
         }
         match (known.sole, &report.voters[..]) {
-            // The metadata has forgotten this failover. The term is over, so it grants nothing new.
+            // The group has one voter, but the metadata has forgotten which. Record the failover
+            // with a term that is already over, so that the grant permits nothing new.
             (None, &[only]) => {
                 let replica = self.replica(only)?.replica;
                 Some(FailoverStep::Grant { replica, term: report.term - 1 })
@@ -147,7 +158,7 @@ impl PairState {
         }
     }
 
-    /// The command that ends a move which the failover has overtaken.
+    /// The command that ends a replica move which a failover has interrupted or made unnecessary.
     pub fn end_of_move(&self, report: &CopysetReport) -> Option<Command> {
         let sole = self.failover_before(report)?.sole.filter(|sole| report.voters == [sole.0])?;
         let moving = self.moving.as_ref()?;
@@ -173,7 +184,7 @@ impl PairState {
         report.learners.iter().copied().find(|id| self.replica(*id).is_none()).map(ReplicaId)
     }
 
-    /// The stale member, if the group of this leader may take it back.
+    /// The stale member, if the leader that sent this report may add it back to the group.
     pub fn returning(&self, report: &CopysetReport) -> Option<ReplicaRow> {
         let sole = self.failover_before(report)?.sole?;
         self.row.replicas.iter().copied().find(|r| r.replica != sole && r.created)

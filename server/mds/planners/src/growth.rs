@@ -2,8 +2,9 @@
 //! leader calls it once a second if no move can start.
 //!
 //! Invariants: a pool gains copysets only when no replica is left to move. Rebalancing counts
-//! replicas, so empty ones on a new disk would keep the old data away from it. Unless the operator
-//! names a number, half of each disk's copyset limit stays free for rebuilds.
+//! replicas and not bytes, so new empty replicas on a new disk would keep existing data from moving
+//! there. Unless the operator has set the number of copysets, half of each disk's copyset limit is
+//! kept free for rebuilds.
 
 use crate::placement::default_copysets;
 use crate::rebuild::ClusterView;
@@ -40,13 +41,15 @@ pub enum RoomForReplicas {
     Lacking {
         bytes: u64,
     },
-    /// It depends on reports that this leader does not have yet.
+    /// The answer depends on reports that this MDS leader has not received yet.
     Unknown,
 }
 
 impl ClusterView {
-    /// Places the new replicas on trial: the largest first, each on the emptiest disk of a zone
-    /// that its copyset lacks. An uncounted copyset gets its share of what its disks have in use.
+    /// Checks whether a pool has room for `replicas` replicas of each copyset, by simulating their
+    /// placement: the largest first, each on the emptiest disk of a zone that its copyset does not
+    /// use yet. If a copyset's size is unknown, it is estimated from the average replica on its
+    /// disks.
     pub fn room_for_replicas(&self, pool: PoolId, replicas: usize) -> RoomForReplicas {
         let own = || self.chunkservers.values().filter(|c| c.pool == Some(pool) && !c.out);
         let mut disks: Vec<_> =
@@ -101,7 +104,7 @@ impl ClusterView {
 
     fn new_copysets(&self, pool: PoolId, row: &PoolRow) -> Vec<Vec<ChunkserverId>> {
         let disks = || self.chunkservers.iter().filter(|(_, c)| c.pool == Some(pool) && !c.out);
-        // Copysets never go, so a pool must not gain some just because it has lost replicas.
+        // Copysets are never removed, so lowering the pool's replica count must not add any.
         let usual = default_copysets(disks().count(), row.replicas.max(REPLICAS_DEFAULT));
         let (wanted, limit) = match row.copysets_wanted {
             0 => (usual, self.copysets_max / 2),

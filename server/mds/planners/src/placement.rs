@@ -83,7 +83,8 @@ fn zone_quotas(sizes: &[usize], replicas: usize, copysets: usize) -> Vec<usize> 
     let mut slots = replicas * copysets;
     let mut disks: usize = sizes.iter().sum();
     let mut quotas: Vec<Option<usize>> = vec![None; sizes.len()];
-    // A zone too large for its share takes part in every copyset; the rest is shared by the others.
+    // If a zone's share would exceed one replica per copyset, it gets exactly one in every copyset,
+    // and the other zones share the rest.
     while let Some(z) =
         (0..sizes.len()).find(|z| quotas[*z].is_none() && slots * sizes[*z] > copysets * disks)
     {

@@ -18,7 +18,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 const REBALANCE_MOVES_MAX: usize = 2;
 /// Maximum moves in a preview.
 const PREVIEW_MAX: usize = 10_000;
-/// The gap between the rules for giving and for taking, which keeps a replica from coming back.
+/// The hysteresis between the rules for giving and for taking a replica, in percent of a disk's
+/// capacity. It keeps a replica from being moved back.
 const MARGIN_PERCENT: u64 = 5;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +43,8 @@ struct DiskShare {
 }
 
 impl DiskShare {
-    /// Compares how full this disk is with `own` replicas and the other one with `others`.
+    /// Compares replicas per byte of capacity: `own` replicas on this disk with `others` on the
+    /// other disk.
     fn cmp(&self, own: u64, other: &Self, others: u64) -> Ordering {
         let a = self.room.capacity_bytes;
         let b = other.room.capacity_bytes;
@@ -51,9 +53,10 @@ impl DiskShare {
 
     /// Whether moving a replica of this size to `target` improves things.
     ///
-    /// Above 80 %, data never moves to a fuller disk, not even a slightly fuller one. Otherwise
-    /// small steps would bring back what a nearly full disk gave away. Equally full disks may
-    /// trade, as they may share a file system.
+    /// If the target would be 80 % full or more, data never moves to a fuller disk, not even a
+    /// slightly fuller one. Otherwise a series of small steps could bring back what a nearly full
+    /// disk gave away. Equally full disks may exchange replicas, because they may share a file
+    /// system.
     fn should_give(&self, bytes: u64, target: &Self) -> bool {
         let own = self.room.without(bytes);
         let other = target.room.with(bytes);
@@ -106,7 +109,8 @@ impl ClusterView {
         counts
     }
 
-    /// The bytes of one replica of a copyset. One that was not counted yet is taken to be average.
+    /// Returns a function that gives the size of one replica of a copyset. A copyset that has not
+    /// been measured yet is assumed to be of average size.
     pub fn sizes(&self) -> impl Fn(CopysetId) -> u64 {
         let data: u64 =
             self.chunkservers.values().filter_map(|c| c.room).map(|r| r.data_bytes).sum();
@@ -115,7 +119,8 @@ impl ClusterView {
         move |id| self.replica_bytes.get(&id).copied().unwrap_or(average)
     }
 
-    /// Whether some pool has no plan, because one of its disks is down or has just started.
+    /// Whether rebalancing of some pool is on hold, because one of its disks is down or has just
+    /// started.
     pub fn rebalance_waits(&self) -> bool {
         self.balanced_disks().len()
             < self.chunkservers.values().filter(|c| !c.out && c.pool.is_some()).count()
@@ -179,10 +184,12 @@ impl ClusterView {
         }
         // Move from the fullest disk to the emptiest one that can take a replica.
         let sizes = self.sizes();
-        // A disk that receives a replica looks fuller than it is: the copied part counts twice.
+        // Skip the disks that are receiving a replica. They look fuller than they are, because the
+        // part that has already been copied is counted twice.
         let receives = |id| self.moves.values().any(|moving| moving.target() == Some(id));
         for source in disks.iter().rev().filter(|disk| !receives(disk.id)) {
-            // The disks are sorted, so a balanced pool needs no look at every pair.
+            // The disks are sorted, so stop at the first one that is not emptier. A balanced pool
+            // then does not need a check of every pair.
             let emptier = disks.iter().take_while(|target| {
                 source.room.is_nearly_full()
                     || target

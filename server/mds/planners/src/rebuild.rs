@@ -5,10 +5,10 @@
 //! A failed replica (damaged or missing on a working disk) is rebuilt in place, as a new replica on
 //! the same chunkserver. The most degraded copysets come first and go to the least loaded targets.
 //! A move is cancelled if its target goes away or fills up. Invariants:
-//! - Any other replica moves only off a chunkserver that is out, or out of a zone that it shares.
-//!   The target is up, neither out nor in maintenance, in the same pool, below its copyset limit,
-//!   and in a zone that no other replica of the copyset uses.
-//!   It has room for the replica, because all replicas on a full disk fall behind.
+//! - Any other replica moves only if its chunkserver is out, or if it shares a zone with another
+//!   replica. The target is up, neither out nor in maintenance, in the same pool, below its copyset
+//!   limit, and in a zone that no other replica of the copyset uses. It must have room for the
+//!   replica, because all replicas on a full disk fall behind.
 //! - A failing disk is a target only if no other disk can take the replica.
 //! - A move starts only while a majority of the copyset's voters is up and healthy. After a
 //!   failover, only the stale member is replaced.
@@ -38,7 +38,7 @@ pub struct CandidateDisk {
     /// It has been up long enough to count as stable.
     pub steady: bool,
     pub out: bool,
-    /// Its host may stop at any moment, and will come back.
+    /// The chunkserver's host may stop at any moment, and is expected to come back.
     pub in_maintenance: bool,
     /// Unknown until its first heartbeat.
     pub room: Option<DiskRoom>,
@@ -56,9 +56,10 @@ pub struct ClusterView {
     pub failed: HashSet<ReplicaId>,
     /// Members that have lost their vote in a failover. They catch up by themselves.
     pub stale: HashSet<ReplicaId>,
-    /// Disks that fail or hang, or that the MDS has taken out for that.
+    /// Disks that are failing or hung, or that the MDS has marked out for that reason.
     pub failing: HashSet<ChunkserverId>,
-    /// Where a new replica would displace a fallback of a salvaged copyset.
+    /// The chunkservers that hold a fallback of a salvaged copyset, which a new replica there would
+    /// replace.
     pub fallbacks: HashSet<(CopysetId, ChunkserverId)>,
     /// Copysets that one chunkserver may hold.
     pub copysets_max: u32,
@@ -66,7 +67,7 @@ pub struct ClusterView {
     pub leaders: HashMap<CopysetId, ChunkserverId>,
     /// Rebalancing is paused; rebuilds continue.
     pub rebalance_paused: bool,
-    /// The size of one replica of each copyset that was counted.
+    /// The size of one replica, for each copyset that has been measured.
     pub replica_bytes: HashMap<CopysetId, u64>,
 }
 
@@ -74,16 +75,16 @@ pub struct ClusterView {
 pub enum MoveAction {
     /// Begin to add a replica on `to`, in the place of `removed` if there is one.
     Start { copyset: CopysetId, conf_epoch: u64, removed: Option<ReplicaId>, to: ChunkserverId },
-    /// Begin to remove a replica, or remove this one instead of the one named before.
+    /// Begin to remove a replica. If a removal is already running, remove this replica instead.
     Remove { copyset: CopysetId, conf_epoch: u64, removed: ReplicaId },
     /// Cancel the move that was adding this replica.
     Cancel { copyset: CopysetId, added: ReplicaId },
 }
 
-/// What a disk holds, and what is on its way there.
+/// The replicas that a disk holds, and those that are being moved to it.
 #[derive(Debug, Clone, Copy, Default)]
 struct TargetLoad {
-    /// Including those on their way.
+    /// Includes the replicas that are being moved to the disk.
     replicas: usize,
     moves: usize,
     incoming_bytes: u64,
@@ -110,8 +111,9 @@ impl ClusterView {
         self.chunkservers.get(&id).is_some_and(|c| c.in_maintenance)
     }
 
-    /// Replicas on chunkservers that are out, and failed ones. If all are well: those in the zone
-    /// of an earlier one, as happens when a disk changes its zone.
+    /// The replicas that must be replaced: failed ones, and those on chunkservers that are out. If
+    /// all replicas are healthy, it returns those that share a zone with an earlier replica, as
+    /// happens when a disk changes its zone.
     pub(crate) fn to_replace<'a>(
         &'a self,
         row: &'a CopysetRow,
@@ -153,7 +155,7 @@ impl ClusterView {
         self.stale.contains(&replica.replica)
     }
 
-    /// Whether it is stale, but has returned and may stay.
+    /// Whether a replica is stale after a failover, but is up again and need not be replaced.
     fn can_catch_up(&self, replica: &ReplicaRow) -> bool {
         self.is_stale(replica)
             && self.is_up(replica.chunkserver)
@@ -189,7 +191,8 @@ impl ClusterView {
     /// How many of the waiting replicas have no disk to go to.
     pub fn stranded(&self) -> usize {
         let mut loads = self.disk_loads();
-        // They do not merely wait for their turn.
+        // Ignore the running moves, so that replicas which only wait for a free move slot are not
+        // counted.
         loads.values_mut().for_each(|load| (load.moves, load.incoming_bytes) = (0, 0));
         let without = self
             .copysets
@@ -199,14 +202,16 @@ impl ClusterView {
         gaps.filter(|(id, row, lost)| self.target(*id, row, *lost, &loads).is_none()).count()
     }
 
-    /// For each new replica that the copyset needs, the one that it replaces. Most urgent first.
+    /// One item for each new replica that the copyset needs: the replica that it replaces, if any.
+    /// The most urgent come first.
     fn gaps<'a>(&'a self, row: &'a CopysetRow) -> impl Iterator<Item = Option<&'a ReplicaRow>> {
         let (drained, lost): (Vec<_>, Vec<_>) = self.to_replace(row).partition(|r| self.works(r));
         let absent = std::iter::repeat_n(None, self.wanted(row).saturating_sub(row.replicas.len()));
         lost.into_iter().map(Some).chain(absent).chain(drained.into_iter().map(Some))
     }
 
-    /// The size of a replica; 0 until it is counted, so that a guess never holds up a rebuild.
+    /// The size of a replica, or 0 until it has been measured, so that a wrong estimate never holds
+    /// up a rebuild.
     fn counted_bytes(&self, id: CopysetId) -> u64 {
         self.replica_bytes.get(&id).copied().unwrap_or(0)
     }
@@ -233,13 +238,15 @@ impl ClusterView {
             let Some(added) = moving.added else { continue };
             let target = added.chunkserver;
             let room = self.chunkservers.get(&target).and_then(|c| c.room);
-            // A rebuild in place has nowhere else to go.
+            // Cancel a move whose target is full or in maintenance, unless it is a rebuild in
+            // place, which has nowhere else to go.
             let is_unfit = (room.is_some_and(|room| room.free_bytes == 0)
                 || self.is_in_maintenance(target))
                 && row.replicas.iter().all(|r| r.chunkserver != target);
             let is_unwanted = match moving.removed {
                 None => row.replicas.len() >= self.wanted(row),
-                // A catch-up ends sooner than a copy, and the move would hold it up.
+                // The replica to be replaced has come back. Catching up is faster than a full copy,
+                // and the move would delay it.
                 Some(removed) => row.replicas.iter().any(|r| {
                     r.replica == removed && r.chunkserver != target && self.can_catch_up(r)
                 }),
@@ -273,8 +280,9 @@ impl ClusterView {
         actions
     }
 
-    /// The removals to start now, and those that should take another replica because it has
-    /// stopped working. They copy nothing, so they take no turn from a rebuild.
+    /// The removals to start now, and the running removals that should remove a different replica
+    /// because that one has stopped working. Removals copy nothing, so they do not count against
+    /// the limit on rebuilds.
     fn removals(&self) -> Vec<MoveAction> {
         let mut actions = vec![];
         let mut counts = self.replicas_per_disk();
@@ -311,7 +319,8 @@ impl ClusterView {
         actions
     }
 
-    /// A sort key for a disk with so many replicas: fewest per byte first, nearly full disks last.
+    /// A sort key for a disk that holds `replicas` replicas: fewest per byte first, and nearly full
+    /// disks last.
     pub(crate) fn crowding(&self, id: ChunkserverId, replicas: u64) -> (bool, u128) {
         let room = self.chunkservers.get(&id).and_then(|c| c.room);
         let capacity = u128::from(room.map_or(1, |room| room.capacity_bytes));
@@ -353,7 +362,7 @@ impl ClusterView {
             .copied()
             .filter(fits)
             .partition(|id| self.failing.contains(id));
-        // A good disk that is only busy is worth the wait.
+        // Wait for a healthy disk that is busy with other moves, rather than use a failing one.
         let candidates = if good.is_empty() { failing } else { good };
         let candidates = candidates.into_iter().filter(|id| load(*id).moves < MOVES_PER_TARGET_MAX);
         candidates.min_by_key(|id| {
@@ -365,7 +374,8 @@ impl ClusterView {
         })
     }
 
-    /// Whether a chunkserver could hold a replica of a copyset, in the place of `lost` if any.
+    /// Whether a chunkserver could hold a new replica of a copyset, which replaces `lost` if that
+    /// is given.
     pub(crate) fn may_hold(
         &self,
         id: ChunkserverId,

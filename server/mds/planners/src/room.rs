@@ -20,7 +20,7 @@ impl DiskRoom {
             / self.capacity_bytes
     }
 
-    /// Whether 2 % stay free after these bytes were added.
+    /// Whether more than 2 % of the disk would be free after adding `bytes`.
     pub(crate) fn can_take(self, bytes: u64) -> bool {
         self.free_bytes.saturating_sub(bytes) > self.capacity_bytes / 50
     }
@@ -40,12 +40,13 @@ impl DiskRoom {
     }
 }
 
-/// A replica and its disk. All is false for a disk that is down, whatever it reported last.
+/// The state of a replica and its disk. All flags are false for a disk that is down, whatever it
+/// last reported.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReplicaRoom {
-    /// It keeps up with its leader, or a new MDS leader has yet to hear of it.
+    /// The replica keeps up with its leader, or has not yet reported to a new MDS leader.
     pub is_current: bool,
-    /// A full disk is low too.
+    /// The disk is low on space. This is also set for a full disk.
     pub is_low: bool,
     pub is_full: bool,
     /// It has lost its vote in a failover.
@@ -57,11 +58,12 @@ pub struct ReplicaRoom {
 pub struct CopysetRoom(pub Vec<ReplicaRoom>);
 
 impl CopysetRoom {
-    /// Whether the others continue without this member when its disk is full. A current replica is
-    /// not given up for the little that low disks have left.
+    /// Whether the other members should continue without this member when its disk is full. Members
+    /// that are low on space themselves do not count if this member is current, because the little
+    /// room that they have is not worth losing a replica.
     pub fn can_spare(&self, member: usize) -> bool {
         if self.0[member].is_stale {
-            // One that keeps up is about to vote again.
+            // A stale member that keeps up is about to get its vote back, so it is needed.
             return !self.0[member].is_current;
         }
         let stands_in = |(at, other): &(usize, &ReplicaRoom)| {
@@ -70,12 +72,13 @@ impl CopysetRoom {
         2 * self.0.iter().enumerate().filter(stands_in).count() > self.0.len()
     }
 
-    /// Whether new data must wait.
+    /// Whether writes of new data must wait, because a member that cannot be spared is full.
     pub fn is_full(&self) -> bool {
         self.0.iter().enumerate().any(|(at, member)| member.is_full && !self.can_spare(at))
     }
 
-    /// Whether bulk data must wait. It is never worth the loss of a replica.
+    /// Whether bulk writes, such as imports, must wait. One low disk is enough, because bulk work
+    /// never justifies losing a replica.
     pub fn is_low(&self) -> bool {
         self.0.iter().any(|member| member.is_low)
     }

@@ -23,7 +23,8 @@ pub struct CandidateCopyset {
     /// One of its disks is low on space, so it refuses imports and restores. It is chosen only if
     /// no other copyset has room.
     pub is_low: bool,
-    /// One of its disks is full, so new data lacks a replica. That is worse still.
+    /// One of its disks is full, so new data would lack a replica. Such a copyset is the last
+    /// choice.
     pub has_full_disk: bool,
 }
 

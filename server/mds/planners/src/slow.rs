@@ -1,8 +1,9 @@
 //! Finds slow chunkservers by comparing each with the others of its pool. Pure.
 //!
-//! Heartbeats carry totals, which are cut into windows of [`WINDOW_MICROS`]. A verdict changes only
-//! after [`WINDOWS`] windows in a row agree, so a hiccup moves no leaders. The yardstick is the
-//! median of the peers: a pool that is slow as a whole has no slow member.
+//! Heartbeats carry running totals, which are divided into windows of [`WINDOW_MICROS`]. A verdict
+//! changes only after [`WINDOWS`] consecutive windows agree, so that a brief hiccup moves no
+//! leaders. Each chunkserver is compared with the median of its peers, so a pool that is slow as a
+//! whole has no slow member.
 
 use ogee_common::clock::Micros;
 use ogee_common::id::ChunkserverId;
@@ -11,22 +12,25 @@ use std::collections::HashMap;
 
 const WINDOW_MICROS: u64 = 3_000_000;
 const WINDOWS: u32 = 4;
-/// After so many windows without copied bytes, the next ones belong to a new copy.
+/// After this many windows without copied bytes, further bytes are treated as a new copy.
 const COPY_PAUSE_WINDOWS: u32 = 4;
-/// A chunkserver without leaders serves no reads, so it cannot prove that they are fast again. It
-/// gets another chance after this many windows (ten minutes) without evidence.
+/// A slow chunkserver loses its leaders and then serves no reads, so it cannot show that its reads
+/// are fast again. The verdict is dropped after this many windows (ten minutes) without
+/// measurements.
 const WINDOWS_WITHOUT_EVIDENCE: u32 = 200;
 /// Slow means this many times the peers' time, and at least [`MARGIN_MICROS`] more.
 const FACTOR: u64 = 5;
 const MARGIN_MICROS: u64 = 10_000;
-/// Fewer operations in a window say nothing, unless they took a third of it.
+/// A window with fewer operations than this is ignored, unless they took over a third of the
+/// window.
 const OPERATIONS_MIN: u64 = 5;
 /// In a larger pool, the median is that of an arbitrary sample of this size.
 const PEERS_MAX: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Symptom {
-    /// First, because a stalled process also measures its disk as slow.
+    /// The process's event loop stalls. This comes first, because a stalled process also measures
+    /// its disk as slow.
     Stalls,
     Flushes,
     Reads,
@@ -88,9 +92,10 @@ pub struct LoadHistory {
     pub total: DiskLoad,
     /// The last complete window.
     pub window: Option<DiskLoad>,
-    /// Bytes per second that it fetches for moves, smoothed for a steady ETA.
+    /// The rate at which the chunkserver fetches data for moves, in bytes per second. It is
+    /// smoothed, so that the estimated time left is steady.
     pub copy_rate: u64,
-    /// The idle windows that would end the present copy; 0 if none runs.
+    /// How many more idle windows end the current copy; 0 if no copy is running.
     copy_windows_left: u32,
     window_start: DiskLoad,
     pool: String,
@@ -100,7 +105,7 @@ pub struct LoadHistory {
 impl LoadHistory {
     fn note_copy_rate(&mut self, rate: u64) {
         self.copy_rate = match () {
-            // The copy may have begun at the very end of this window.
+            // Ignore the first window of a copy, because the copy may have begun at its very end.
             () if self.copy_windows_left == 0 => 0,
             () if self.copy_rate < rate / 4 => rate,
             () => (3 * self.copy_rate + rate) / 4,
@@ -119,7 +124,8 @@ impl LoadHistory {
 pub struct LoadHistories(pub HashMap<ChunkserverId, LoadHistory>);
 
 impl LoadHistories {
-    /// Takes the totals of a heartbeat. Only peers that are `up` serve as a yardstick.
+    /// Records the totals of a heartbeat. The chunkserver is compared only with peers that are
+    /// `up`.
     pub fn note(
         &mut self,
         id: ChunkserverId,

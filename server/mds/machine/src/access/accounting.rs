@@ -14,8 +14,8 @@ use crate::volumes::trash::TrashCommand;
 use ogee_proto::access::Principal;
 use std::collections::BTreeSet;
 
-/// Books what this command has changed. Fails with `InvalidArgument` if a volume has left its
-/// tenant.
+/// Applies the command's changes to the usage of each tenant. Fails with `InvalidArgument` if a
+/// volume has left its tenant.
 fn book(tx: &mut Tx<'_>) -> Step<()> {
     let before = tx.before();
     let with_snapshots = tx.changed_keys::<SnapshotNameRow>().map(|(volume, _)| volume);
@@ -52,14 +52,16 @@ fn book(tx: &mut Tx<'_>) -> Step<()> {
     Ok(())
 }
 
-/// Books what a command has changed, and checks it. Fails with `Limit`, or as [`book`] does.
+/// Updates the tenants' usage after a command, and checks their quotas. Fails with `Limit`, or as
+/// [`book`] does.
 pub(crate) fn account(tx: &mut Tx<'_>, command: &Command, caller: Option<&Principal>) -> Step<()> {
     book(tx)?;
     let own = caller.and_then(Principal::tenant);
     for tenant in tx.changed_keys::<TenantRow>() {
         let Some(old) = tx.before().get::<TenantRow>(&tenant)? else { continue };
         let Some(mut new) = tx.get::<TenantRow>(&tenant)? else { continue };
-        // Otherwise a tenant could stop its own backups and mirrors.
+        // Snapshots that trusted roles and mirrors take are exempt from the check. Otherwise a
+        // tenant could stop its own backups and mirrors by using up its snapshot quota.
         if caller.is_some_and(|who| who.role.is_trusted()) || matches!(command, Command::Mirror(_))
         {
             new.used.snapshots = old.used.snapshots;
@@ -74,8 +76,9 @@ pub(crate) fn account(tx: &mut Tx<'_>, command: &Command, caller: Option<&Princi
         if grows && !recovers {
             check_trash(&tenant, &new)?;
         }
-        // A tenant at its quota can be restored in place. Its own operator gets no such room,
-        // because it could keep the staging volume as an extra disk.
+        // Double the quota for a staging volume, so that a tenant at its quota can be restored in
+        // place. The tenant's own operator does not get this room, because it could keep the
+        // staging volume as an extra disk.
         if matches!(command, Command::StageContent(_)) && own.is_none() {
             for limit in new.quota.bytes.iter_mut().chain(&mut new.quota.volumes) {
                 *limit = limit.saturating_mul(2);
@@ -86,7 +89,7 @@ pub(crate) fn account(tx: &mut Tx<'_>, command: &Command, caller: Option<&Princi
     own.map_or(Ok(()), |tenant| check_own_command(tx, command, tenant))
 }
 
-/// The limits that hold only for a tenant's own members.
+/// Checks the limits that apply only to commands from a tenant's own members.
 fn check_own_command(tx: &Tx<'_>, command: &Command, tenant: &str) -> Step<()> {
     let replaces = matches!(command, Command::RollbackVolumes { .. } | Command::ReplaceContent(_));
     if replaces {

@@ -1,7 +1,8 @@
 //! Groups of hosts, to which volumes can be assigned. A group exists while it has hosts.
 //!
-//! Invariants: a group gives rights only to hosts whose scope is `Assigned`, so never to a tenant's
-//! host. [`names_for`] and [`all`] agree, so a withdrawal misses no host that had the right.
+//! Invariants: a group gives rights only to hosts whose scope is `Assigned`, and so never to a
+//! tenant's host. [`names_for`] and [`all`] agree about who is in a group, so that withdrawing a
+//! group's tickets reaches every host that had access.
 
 use crate::Step;
 use crate::access::rows::{HostGroupsRow, MemberRow, VolumeAccessRow};
@@ -12,12 +13,13 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The built-in group of all hosts that have joined by an admin's invitation.
 pub const ALL: &str = "all";
 
-/// The principal that assignments and groups mean by a name.
+/// The principal to which a host name refers in assignments and groups.
 pub fn host(name: &str) -> Principal {
     Principal { role: Role::Host, name: name.to_owned(), scope: Scope::Assigned }
 }
 
-/// Enrolled nodes stay out. Else their controller could reach volumes beyond its tenant.
+/// Whether a member is in the group `all`. Enrolled Kubernetes nodes are not, because their
+/// controller could otherwise reach volumes outside its tenant.
 fn belongs_in_all(who: &Principal) -> bool {
     *who == host(&who.name) && who.enrollment().is_none()
 }
@@ -26,7 +28,8 @@ pub(crate) fn groups_of(tx: &Tx<'_>, host: &str) -> Step<BTreeSet<String>> {
     Ok(tx.get::<HostGroupsRow>(&host.to_owned())?.unwrap_or_default().0)
 }
 
-/// What stands for this host in an assignment: its name, and `group:NAME` for its groups.
+/// The names by which an assignment can refer to this host: its own name, and `group:NAME` for each
+/// of its groups.
 pub(crate) fn names_for(tx: &Tx<'_>, name: &str) -> Step<BTreeSet<String>> {
     let mut groups = groups_of(tx, name)?;
     let who = host(name);

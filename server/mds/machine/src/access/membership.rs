@@ -10,8 +10,8 @@ use crate::volumes::rows::VolumeRow;
 use ogee_proto::access::GROUP_PREFIX;
 use std::collections::BTreeSet;
 
-/// Fails with `Attached` if a host would lose a volume that it uses. A removal reads all volumes
-/// of the group.
+/// Adds hosts to a group and removes others. Fails with `Attached` if a host would lose access to a
+/// volume that it is using. A removal reads all volumes that are assigned to the group.
 pub(crate) fn change(tx: &mut Tx<'_>, group: &str, add: &[String], remove: &[String]) -> Step<()> {
     for host in add {
         let mut groups = host_groups::groups_of(tx, host)?;
@@ -27,7 +27,8 @@ pub(crate) fn change(tx: &mut Tx<'_>, group: &str, add: &[String], remove: &[Str
     if removed.is_empty() { Ok(()) } else { refuse_users(tx, group, &removed) }
 }
 
-/// Takes a host out of a group, whatever it uses. Returns whether it was there.
+/// Removes a host from a group, even if it is using the group's volumes. Returns whether it was a
+/// member.
 pub(crate) fn leave(tx: &mut Tx<'_>, group: &str, host: &String) -> Step<bool> {
     let mut groups = host_groups::groups_of(tx, host)?;
     if !groups.remove(group) {

@@ -19,9 +19,10 @@ use serde::{Deserialize, Serialize};
 /// What a snapclone has learned on a new connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Greeting {
-    /// The key that we have used.
+    /// The key with which this cluster authenticated itself.
     pub own: PeerPublicKey,
-    /// The key that the other end has proved. The rest is only its word.
+    /// The key whose possession the other end has proved. The remaining fields are its unverified
+    /// claims.
     pub proved: PeerPublicKey,
     pub key: PeerPublicKey,
     pub cluster: [u8; 16],
@@ -68,7 +69,8 @@ pub(crate) fn run(tx: &mut Tx<'_>, command: &PeerCommand, now_unix_ms: u64) -> S
         }
         PeerCommand::Greet { peer, greeting } => {
             if let Some((row, keys)) = after_greeting(tx, *peer, greeting, now_unix_ms)? {
-                // The site that uses the first token has asked for the peer's volumes.
+                // The site that joins with the first token has thereby asked to receive the peer's
+                // volumes, so it gets default settings as a secondary.
                 let is_first = tx.expect::<PeerRow>(peer)?.cluster.is_none();
                 let opened = tx.expect::<PeerKeysRow>(peer)?.next;
                 let has_joined = opened.is_some_and(|opened| !opened.is_invitation);
@@ -111,7 +113,7 @@ pub(crate) fn open(tx: &mut Tx<'_>, peer: PeerId, mut pairing: OpenPairing) -> S
     if current.as_ref().is_some_and(|current| current.theirs == pairing.token.server) {
         return Ok(());
     }
-    // The peer may have accepted the key of the first attempt.
+    // On a retry with the same token, keep our key, because the peer may already have accepted it.
     if let Some(earlier) = next.filter(|earlier| earlier.token == pairing.token) {
         pairing.own = earlier.own;
     }
@@ -119,9 +121,11 @@ pub(crate) fn open(tx: &mut Tx<'_>, peer: PeerId, mut pairing: OpenPairing) -> S
     Ok(())
 }
 
-/// Checks that `peer` may be this cluster.
+/// Checks that `cluster` is an acceptable id for `peer`: it must not be our own id or another
+/// peer's, nor differ from the id that this peer had before.
 fn check_cluster(tx: &Tx<'_>, peer: PeerId, cluster: [u8; 16]) -> Step<()> {
-    // A disk id has only the first half of its cluster's id.
+    // Compare only the prefixes, because a disk id contains only the first half of its cluster's
+    // id.
     let is_same = |other| cluster_prefix(other) == cluster_prefix(cluster);
     if is_same(tx.expect::<ClusterRow>(&())?.cluster) {
         return peers::refuse(PeerRefusal::OwnCluster);
@@ -138,7 +142,8 @@ fn check_cluster(tx: &Tx<'_>, peer: PeerId, cluster: [u8; 16]) -> Step<()> {
     Ok(())
 }
 
-/// Judges a connection. Returns the new rows if it changes them.
+/// Checks the greeting of a new connection. Returns the peer's new rows if the greeting changes
+/// them.
 pub fn after_greeting(
     tx: &Tx<'_>,
     peer: PeerId,
@@ -160,7 +165,8 @@ pub fn after_greeting(
         row.learn(&greeting.addresses, now_unix_ms);
         return Ok(has_news.then_some((row, keys)));
     }
-    // A token's key must not become the peer's: people have seen it.
+    // The key in a token must not become the peer's permanent key, because people have seen the
+    // token.
     let Some(next) = keys.next.filter(|next| {
         next.own.public() == own
             && next.expected_key() == proved

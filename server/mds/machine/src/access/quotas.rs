@@ -34,7 +34,7 @@ pub(crate) fn refuse(tenant: &str, why: String) -> Step<()> {
     Err(CommandRefusal::TenantLimit { tenant: tenant.to_owned(), why }.into())
 }
 
-/// Fails with `Limit` unless a tenant may have so many open tasks.
+/// Fails with `Limit` if `open` exceeds the tenant's quota of open tasks.
 pub(crate) fn check_tasks(tx: &Tx<'_>, tenant: &str, open: u64) -> Step<()> {
     let most = tenants::find(tx, tenant)?.quota.tasks.unwrap_or(TASKS_DEFAULT);
     if open <= most {
@@ -43,7 +43,7 @@ pub(crate) fn check_tasks(tx: &Tx<'_>, tenant: &str, open: u64) -> Step<()> {
     refuse(tenant, format!("may have {most} open tasks; wait, or cancel one: ogee task ls --open"))
 }
 
-/// Fails with `Limit` if the volume's tenant has no room for this size of it.
+/// Fails with `Limit` if growing the volume to `size_bytes` would exceed its tenant's quota.
 pub(crate) fn check_growth(tx: &Tx<'_>, volume: &VolumeRow, size_bytes: u64) -> Step<()> {
     let Some(tenant) = tenants::of(tx, volume)? else { return Ok(()) };
     let old: TenantRow = tx.expect(&tenant)?;
@@ -66,7 +66,7 @@ pub(crate) fn check_quota(tenant: &str, old: &TenantRow, new: &TenantRow) -> Ste
     Ok(check(new.rows_max(), |used| used.folders, |n| format!("{n} folders"))?)
 }
 
-/// Records what the leader has measured. A tenant may have gone since.
+/// Records the trash usage that the leader has measured. Skips tenants that were removed since.
 pub(crate) fn note_trash(tx: &mut Tx<'_>, measured: &BTreeMap<String, TrashUsage>) -> Step<()> {
     for (name, &trash) in measured {
         if let Some(row) = tx.get(name)? {
@@ -76,7 +76,8 @@ pub(crate) fn note_trash(tx: &mut Tx<'_>, measured: &BTreeMap<String, TrashUsage
     Ok(())
 }
 
-/// Adds these volumes, and the folders of the tenants that `is_wanted`, to the usage.
+/// Adds `volumes` to their tenants' usage, as well as the folders of the tenants that `is_wanted`
+/// selects.
 fn count(tx: &mut Tx<'_>, volumes: &[VolumeId], is_wanted: impl Fn(&str) -> bool) -> Step<()> {
     for id in volumes {
         if let Some((tenant, part)) = tenants::share(tx, *id)? {
@@ -123,7 +124,7 @@ fn volumes_of(tx: &Tx<'_>, name: &String) -> Step<Vec<VolumeId>> {
     Ok(found)
 }
 
-/// Makes a tenant of a folder, with what is in it, or replaces its quota.
+/// Turns a folder and its contents into a tenant, or replaces the quota of an existing tenant.
 pub fn set(tx: &mut Tx<'_>, name: &String, quota: &Quota) -> Step<()> {
     let known = tx.get::<TenantRow>(name)?;
     tx.put(name, &TenantRow { quota: *quota, ..known.clone().unwrap_or_default() });
@@ -135,10 +136,10 @@ pub fn set(tx: &mut Tx<'_>, name: &String, quota: &Quota) -> Step<()> {
     count(tx, &volumes, |tenant| tenant == name)
 }
 
-/// Fails with `InUse` or `NotFound`.
+/// Removes a tenant. Fails with `InUse` or `NotFound`.
 pub fn remove(tx: &mut Tx<'_>, name: &String, now_unix_ms: u64) -> Step<()> {
     tenants::find(tx, name)?;
-    // The next tenant of this name must not find anything in the trash.
+    // Volumes in the trash count too, because a later tenant of the same name must not find them.
     if !volumes_of(tx, name)?.is_empty() {
         return Err(CommandRefusal::TenantInUse(name.clone()).into());
     }

@@ -3,7 +3,8 @@
 use ogee_proto::MdsErrorKind;
 use serde::{Deserialize, Serialize};
 
-/// Every snapclone fetches the keys of all peers, and probes them.
+/// The maximum number of peers. There is a limit because every snapclone fetches the keys of all
+/// peers, and probes each peer.
 pub const PEERS_MAX: usize = 64;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]

@@ -12,11 +12,11 @@ use std::collections::BTreeSet;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeAccessRow {
-    /// The names of the hosts to which it is assigned, and `group:NAME` for groups.
+    /// The hosts to which the volume is assigned: host names, and `group:NAME` for groups.
     pub hosts: BTreeSet<String>,
-    /// The name that last got a ticket to write.
+    /// The name of the member that last got a ticket to write the volume.
     pub writer: Option<String>,
-    /// The tenant in its certificate.
+    /// The tenant in that member's certificate.
     pub writer_tenant: Option<String>,
 }
 
@@ -32,27 +32,27 @@ impl VolumeAccessRow {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedRow;
 
-/// The last certificate that the MDS issued to a principal, whose text is the key.
+/// The last certificate that the MDS issued to a principal. The row's key is the principal as text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRow {
     pub issued_unix_s: u64,
     pub expires_unix_s: u64,
 }
 
-/// The key is the invitation's id.
+/// An invitation that has been used. The row's key is the invitation's id.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsedInvitationRow {
-    /// Of the newcomer, who may ask again.
+    /// The public key of the member that used it. That member may repeat its request.
     pub public_key: Vec<u8>,
     pub used_unix_ms: u64,
 }
 
-/// The tickets that a name got before `revision` are void. The key `NAME/TENANT` means only
-/// those for that tenant's volumes.
+/// Revokes the tickets that were issued to a name before `revision`. The row's key is the name, or
+/// `NAME/TENANT` to revoke only the tickets for that tenant's volumes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WithdrawalRow {
     pub revision: u64,
-    /// So are its certificates and tokens.
+    /// Whether the name's certificates and tokens are revoked too.
     pub revoked: bool,
 }
 
@@ -68,16 +68,17 @@ pub struct InvitationRow {
     pub principal: Principal,
     /// The name of the admin who made it.
     pub by: String,
-    /// The host belongs to these from now on, so that volumes can be assigned to them.
+    /// The groups to which the invited host belongs from the time of the invitation, so that
+    /// volumes can be assigned to those groups before it joins.
     pub groups: Vec<String>,
     pub expires_unix_ms: u64,
 }
 
-/// The names by whose invitations a principal has joined. Its text is the key.
+/// The admins whose invitations a principal has used. The row's key is the principal as text.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InvitersRow(pub BTreeSet<String>);
 
-/// When an invitation expires that is made now.
+/// The expiry time of an invitation that is created now.
 pub const fn expiry_unix_ms(now_unix_ms: u64) -> u64 {
     now_unix_ms.saturating_add(LIFE_MS)
 }
@@ -88,14 +89,15 @@ pub(crate) const ADDRESS_CHANGE_MS: u64 = 10_000;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerRow {
     pub name: String,
-    /// As it claims. `None` until it is paired for the first time.
+    /// The cluster id that the peer claims. `None` until it is paired for the first time.
     pub cluster: Option<[u8; 16]>,
-    /// Those that it has told us, newest first. Old ones stay, because a dead host may return.
+    /// The addresses that the peer has announced, newest first. Old ones are kept, because a dead
+    /// host may return.
     pub told_addresses: Vec<String>,
     pub told_unix_ms: u64,
-    /// From our admin. If there are any, we use no others.
+    /// Addresses that our admin has set. If there are any, no others are used.
     pub fixed_addresses: Vec<String>,
-    /// What we tell it. Empty: the addresses of our snapclones.
+    /// The addresses that we announce to the peer. If empty, we announce those of our snapclones.
     pub advertised: Vec<String>,
     pub paired_unix_ms: u64,
 }
@@ -110,7 +112,8 @@ pub struct PeerKeysRow {
 pub struct Pairing {
     pub own: PeerKey,
     pub theirs: PeerPublicKey,
-    /// With this key the peer has told us `theirs`. It repeats that if our answer is lost.
+    /// The key with which the peer authenticated when it sent us `theirs`. It does so again if our
+    /// reply is lost.
     pub introduced_by: PeerPublicKey,
 }
 
@@ -121,13 +124,13 @@ pub struct OpenPairing {
     pub token: PeerToken,
     /// Whether this cluster has made the token.
     pub is_invitation: bool,
-    /// The admin's name. Revoking it voids the token.
+    /// The name of the admin who opened the pairing. Revoking that name invalidates the token.
     pub by: Option<String>,
     pub made_unix_ms: u64,
 }
 
 impl OpenPairing {
-    /// The key that the other end must prove.
+    /// The key with which the other end must authenticate.
     pub fn expected_key(&self) -> PeerPublicKey {
         if self.is_invitation { self.token.key.public() } else { self.token.server }
     }
@@ -137,7 +140,7 @@ impl OpenPairing {
     }
 }
 
-/// `None` changes nothing.
+/// Changes of a peer's addresses. A field that is `None` stays unchanged.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressChanges {
     pub fixed: Option<Vec<String>>,
@@ -187,7 +190,7 @@ pub struct TenantUsage {
 /// A tenant's part of the trash, as the leader last measured it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrashUsage {
-    /// Stored, without replicas.
+    /// The stored bytes, counting one replica.
     pub bytes: u64,
     pub items: u64,
 }
@@ -204,7 +207,7 @@ impl TenantRow {
         self.quota.volumes.map(|volumes| volumes.saturating_add(SPARE_ROWS))
     }
 
-    /// Says how the trash is above its allowance, if it is.
+    /// If the tenant's trash exceeds its allowance, describes by how much.
     pub(crate) fn trash_excess(&self) -> Option<String> {
         let TrashUsage { bytes, items } = self.trash;
         if let Some(most) = self.quota.trash_bytes.or(self.quota.bytes).filter(|n| bytes > *n) {
@@ -219,8 +222,8 @@ impl TenantRow {
     }
 }
 
-/// A name that a tenant has had. Its backups and tasks outlive it, and the next tenant of that name
-/// must not get them.
+/// Records that a tenant with this name was removed. Its backups and tasks outlive it, and a later
+/// tenant of the same name must not get access to them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerTenantRow {
     pub removed_unix_ms: u64,

@@ -11,8 +11,8 @@ use ogee_common::id::VolumeId;
 use ogee_proto::mds;
 use std::collections::BTreeSet;
 
-/// Makes the hosts of volumes that have just entered a tenant fetch new tickets. The old ones do
-/// not name the tenant, so its withdrawals would miss them.
+/// Makes the hosts of volumes that have just become a tenant's fetch new tickets. The old tickets
+/// do not name the tenant, so a withdrawal for that tenant would miss them.
 pub(crate) fn renew_tickets(tx: &mut Tx<'_>, volumes: &[VolumeId]) -> Step<()> {
     let mut assigned = BTreeSet::new();
     for volume in volumes {
@@ -26,12 +26,13 @@ pub(crate) fn renew_tickets(tx: &mut Tx<'_>, volumes: &[VolumeId]) -> Step<()> {
     Ok(())
 }
 
-/// The revision that a ticket gets now. A recovery raises it above all that chunkservers know.
+/// The revision for a ticket that is issued now. A metadata recovery raises it above every revision
+/// that the chunkservers have seen.
 pub fn revision(tx: &Tx<'_>) -> Step<u64> {
     Ok(tx.get::<VersionRow>(&())?.unwrap_or_default().revision)
 }
 
-/// Voids all tickets that a name has got so far.
+/// Invalidates all tickets that have been issued to a name so far.
 pub(crate) fn withdraw(tx: &mut Tx<'_>, name: &str, revokes: bool) -> Step<()> {
     // This command raises the revision.
     let revision = revision(tx)? + 1;

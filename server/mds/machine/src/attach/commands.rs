@@ -29,11 +29,12 @@ pub fn attach(
     let Applicant { client, description, holder, mut owner, migrations, data_key } =
         applicant.clone();
     encryption::require(tx, id, data_key)?;
-    // The MDS has ordered the fence for such an attach already.
+    // For an attach that is reserved for an NVMe export, the MDS has already ordered the fence.
     let is_reserved = volume.attach_of(holder).is_some_and(AttachRow::is_reserved);
     let shares_epoch = is_reserved && sim::injected(InjectedBug::NvmeSharedEpoch);
     let epoch = AttachEpoch(volume.epoch.0 + u64::from(!shares_epoch));
-    // A recovery may have lost a hand-over. The client that it has found knows better.
+    // Skip the owner check when a client resumes an attach that a metadata recovery has found. The
+    // recovery may have lost a change of owner, so the client knows the owner better.
     if !(matches!(way, AttachWay::Resume { .. }) && volume.attach_of(0).is_some()) {
         owners::admit(id, &volume, owner.as_ref())?;
     }
@@ -41,8 +42,9 @@ pub fn attach(
         Some(own) => owner = owner.or_else(|| own.owner.clone()),
         None => begin_holding(&mut volume, applicant, way, epoch)?,
     }
-    // The old client must not get a write acknowledged after one of the new client. Checked here
-    // because the MDS leader that waited for the fence may have died.
+    // Wait until the copysets have fenced the previous client, because it must not get a write
+    // acknowledged after a write of the new client. This is checked here because the MDS leader
+    // that was waiting for the fence may have died.
     if !layers::is_fenced(tx, id)? {
         let by = "the client that a rollback took it from".to_owned();
         return Err(CommandRefusal::MaybeAttached { by }.into());
@@ -53,7 +55,8 @@ pub fn attach(
     let new = AttachRow { epoch, client, description, holder, owner };
     if let Some(old) = volume.attached.replace(new).filter(|_| !is_reserved) {
         taking::mark_unclean(tx, volume.layer)?;
-        // The new client raises the fence only in the copysets that it uses.
+        // Order the fence in all copysets, because the new client raises it only in those that it
+        // uses.
         if (old.client, old.holder) != (client, holder) {
             taking::fence_older(tx, &volume)?;
         }
@@ -66,7 +69,8 @@ pub fn attach(
     Ok(CommandOutcome::Attached(Box::new(Grant { epoch, ..grant })))
 }
 
-/// Checks the right of a holder that does not have the volume, and uses that right up.
+/// Checks that a holder which does not have the volume attached may take it, and consumes that
+/// right, such as the record of a migration.
 fn begin_holding(
     volume: &mut VolumeRow,
     &Applicant { holder, migrations, .. }: &Applicant,
@@ -139,14 +143,16 @@ pub fn read_only(tx: &Tx<'_>, path: &str, snapshot: Option<&str>) -> Step<Grant>
     Ok(Grant { snapshot: Some(snapshot), ..grant })
 }
 
-/// The grant of the current attach, as it is now. Fails with `NotFound` or `Fenced`.
+/// Returns the grant of the current attach, with up-to-date values. Fails with `NotFound` or
+/// `Fenced`.
 pub fn grant_again(tx: &Tx<'_>, id: VolumeId, epoch: AttachEpoch) -> Step<Grant> {
     let volume = attach::current(tx, id, epoch)?;
     let seq = namespace::head_seq(tx, &volume)?;
     Ok(Grant { epoch, ..grant(tx, id, &volume, (volume.layer, seq), volume.size_bytes)? })
 }
 
-/// Reads ancestry and backup in one transaction. If they disagreed, the client could read zeros.
+/// Builds a grant. The ancestry and the backup are read in one transaction, because the client
+/// could read zeros if they disagreed.
 fn grant(
     tx: &Tx<'_>,
     id: VolumeId,
@@ -176,8 +182,9 @@ pub fn detach(tx: &mut Tx<'_>, id: VolumeId, epoch: AttachEpoch, unclean: bool) 
     let mut volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
     // After a metadata recovery, `volume.epoch` is higher than the epoch of the current attach.
     let current = volume.attached.as_ref().map_or(volume.epoch, |a| a.epoch);
-    // A client may detach before it has learnt the epoch that a pool move gave it. An attach that a
-    // recovery has forgotten looks the same, but is older than the volume's last open.
+    // Accept the detach of a client that has not yet learnt the epoch that a pool move gave it. The
+    // epoch of an attach that a recovery has forgotten looks the same, but is older than the
+    // volume's boot epoch.
     if current != epoch && !(current.continues(epoch) && volume.boot <= epoch) {
         return Err(CommandRefusal::Fenced { given: epoch, current: volume.epoch }.into());
     }

@@ -31,22 +31,26 @@ pub fn begin(
     owners::admit(id, &volume, to.owner.as_ref())?;
     volume.migration.take_if(|record| Some(record.holder) == replaces);
     if let (Some(record), None) = (&volume.migration, &volume.attached) {
-        // The guest has just arrived there, and its daemon is about to attach.
+        // The guest has just arrived at that destination, whose daemon is about to attach the
+        // volume.
         return Err(CommandRefusal::MaybeAttached { by: record.description.clone() }.into());
     }
     attach::refuse_during_migration(&volume)?;
     let source = volume.attached.clone().ok_or(CommandRefusal::NoMigrationSource)?;
-    // A tool that has borrowed the volume is neither a source nor a destination of its owner.
+    // A tool that has attached a VM's volume can be neither the source nor the destination of that
+    // VM's migration.
     if volume.owner.is_some() && (source.owner.is_none() || to.owner.is_none()) {
         return Err(source.refusal().into());
     }
     let is_boot_lost = volume.boot == VolumeRow::UNKNOWN_BOOT;
     match boot {
-        // Any earlier boot may be that of a guest that was fenced.
+        // The boot epoch was lost in a recovery. Accept only the source's own epoch, because an
+        // earlier one may belong to a guest that was fenced.
         Some(boot) if boot == source.epoch && is_boot_lost => volume.boot = boot,
         Some(_) if is_boot_lost => return Err(CommandRefusal::UnknownBoot.into()),
         Some(boot) if boot != volume.boot => return Err(CommandRefusal::StaleGuest.into()),
-        // The source of an earlier migration, whose QEMU was not stopped.
+        // Refuse a guest that was left behind by an earlier migration, because its QEMU was not
+        // stopped.
         Some(_) if to.migrations <= volume.migrations => {
             return Err(CommandRefusal::StaleGuest.into());
         }

@@ -32,28 +32,30 @@ use serde::{Deserialize, Serialize};
 pub struct Applicant {
     pub client: u64,
     pub description: String,
-    /// Not 0.
+    /// The random id of the holder, which is never 0.
     pub holder: u64,
     pub owner: Option<Owner>,
-    /// How often its guest has migrated, counting the way to this holder.
+    /// How many times the guest has migrated, including the migration to this holder.
     pub migrations: u64,
-    /// What it encrypts its writes with; 0 for nothing.
+    /// Identifies the data key with which the client encrypts its writes; 0 if it does not encrypt.
     pub data_key: u64,
 }
 
-/// How a holder gets a volume. One that has it already gets a new epoch, whatever the way. So a
-/// request whose answer was lost is safe to repeat.
+/// How a holder gets a volume. A holder that already has the volume gets a new epoch, whichever way
+/// it asks, so a request whose reply was lost is safe to repeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AttachWay {
     Open {
-        /// The attach whose client is gone, or is robbed.
+        /// An attach to end first, because its client is gone or the volume is being stolen.
         ends: Option<AttachEpoch>,
-        /// The same for the destination of a migration: its holder.
+        /// A migration to cancel first, identified by the holder of its destination.
         cancels: Option<u64>,
-        /// Only if this is still the volume's boot epoch.
+        /// If given, the attach succeeds only if this is still the volume's boot epoch.
         boot: Option<AttachEpoch>,
     },
-    /// The fields replace what a recovery has lost. The holder's last epoch then identifies it.
+    /// Attaches again, provided that no other holder has had the volume. The fields supply what a
+    /// metadata recovery may have lost: `last`, the holder's last epoch, then identifies the
+    /// holder.
     Resume {
         last: AttachEpoch,
         boot: Option<AttachEpoch>,

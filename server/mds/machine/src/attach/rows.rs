@@ -9,23 +9,25 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachRow {
     pub epoch: AttachEpoch,
-    /// The SDK process. 0, like `holder`, if a recovery has found the attach.
+    /// The id of the SDK process. Both this and `holder` are 0 for an attach that a metadata
+    /// recovery has found.
     pub client: u64,
     /// The client's description of itself, for display.
     pub description: String,
-    /// Whoever knows this may resume the attach.
+    /// The holder's random id. Any client that knows it may resume the attach.
     pub holder: u64,
-    /// Whom it is for; `None` for a tool.
+    /// The VM, claim or mapping for which the volume is attached; `None` for a tool.
     pub owner: Option<Owner>,
 }
 
 impl AttachRow {
-    /// Whether it keeps the volume for an NVMe export, and no gateway has resumed it yet.
+    /// Whether the attach reserves the volume for an NVMe export, and no gateway has resumed it
+    /// yet.
     pub const fn is_reserved(&self) -> bool {
         self.client == 0 && self.holder != 0
     }
 
-    /// Who has the volume, for people.
+    /// Describes who has the volume, for messages.
     pub fn holder(&self) -> String {
         match &self.owner {
             Some(owner) => format!("{} for {owner}", self.description),
@@ -44,7 +46,8 @@ impl AttachRow {
     }
 }
 
-/// See [`crate::attach::migration`]. All but `from` describe the destination.
+/// A live migration; see [`crate::attach::migration`]. All fields except `from` describe the
+/// destination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MigrationRow {
     /// The source's attach when the migration began. The source may have resumed it since.
@@ -52,6 +55,6 @@ pub struct MigrationRow {
     pub holder: u64,
     pub client: u64,
     pub description: String,
-    /// The name in its certificate.
+    /// The name in the destination's certificate.
     pub host: Option<String>,
 }

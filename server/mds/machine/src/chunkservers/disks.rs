@@ -1,8 +1,8 @@
-//! What the MDS remembers of each disk: where it is, why it does not serve, and how often it has
-//! failed. A dead disk cannot tell that to a new leader, so it is replicated (ADR 0042).
+//! What the MDS remembers about each disk: where it is, why it does not serve, and how often it has
+//! failed. This is replicated, because a dead disk could not report it to a new leader (ADR 0042).
 //!
-//! Invariants: repeating a report changes nothing. A disk that has reached a limit of errors stays
-//! failing until an operator takes it back. No decision about data depends on these rows.
+//! Invariants: repeating a report changes nothing. A disk that has reached an error limit counts as
+//! failing until an operator clears its errors. No decision about data depends on these rows.
 
 use crate::Step;
 use crate::chunkservers::rows::{ChunkserverRow, DiskRow};
@@ -21,8 +21,9 @@ pub enum DiskCommand {
     Report { id: ChunkserverId, report: Box<DiskReport>, is_expected: bool },
     /// An operator says that the cause of the errors is repaired.
     ClearErrors { id: ChunkserverId },
-    /// Marks a disk out, unless it is out or its row is no longer the one that was `judged`. A
-    /// failing disk takes the other chunkservers of its drive along. Flapping may be the fault of one
+    /// Marks a disk out, unless it is already out or its row differs from `judged`, on which the
+    /// leader based its decision. For a failing disk, the other chunkservers of its drive are
+    /// marked out too. For a flapping one they are not, because the fault may lie with a single
     /// process.
     TakeOut { id: ChunkserverId, reason: OutReason, judged: Box<DiskRow> },
 }

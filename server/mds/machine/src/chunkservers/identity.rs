@@ -41,7 +41,8 @@ pub enum IdentityCommand {
     Claim(Claim),
     /// Saves the high-water marks of these disks.
     SaveHighWaterMarks { marks: Vec<(ChunkserverId, u64)> },
-    /// Saves those of the MDS nodes. An older copy among them may have forgotten any failover.
+    /// Saves the high-water marks of the MDS nodes. `has_older_copy` says that a node was restored
+    /// from an older copy, so the metadata may have forgotten a failover.
     SaveNodeMarks { marks: NodeMarksRow, has_older_copy: bool },
 }
 

@@ -6,11 +6,13 @@ use ogee_proto::mds::{DiskFault, DiskFaultKind, DiskLocation, DiskReport, Drive}
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A disk is failing at so many bad pages, or so many failures, within [`ERRORS_WINDOW_MS`].
+/// A disk is failing once it has this many bad pages, or this many failures, within
+/// [`ERRORS_WINDOW_MS`].
 pub const BAD_PAGES_MAX: u64 = 64;
 pub const FAILURES_MAX: u64 = 5;
 pub(crate) const ERRORS_WINDOW_MS: u64 = 24 * 3_600_000;
-/// A chunkserver flaps after so many interruptions, each within [`CALM_MS`] of the one before.
+/// A chunkserver is flapping after this many interruptions, each within [`CALM_MS`] of the previous
+/// one.
 const INTERRUPTIONS_MAX: u64 = 5;
 pub(crate) const CALM_MS: u64 = 600_000;
 
@@ -51,18 +53,18 @@ pub struct CountedTotals {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskRow {
     pub location: DiskLocation,
-    /// Why it does not serve, as last reported.
+    /// Why the disk does not serve, as last reported.
     pub fault: Option<DiskFault>,
     /// When it last went from serving to a fault.
     pub fault_unix_ms: u64,
     pub bad_pages: EventCount,
     /// Faults of the drive while it served, other than hangs.
     pub failures: EventCount,
-    /// The text of the last one.
+    /// The error text of the last failure.
     pub last_failure: String,
     /// Starts without a clean stop before them, pauses of the process, and hangs.
     pub interruptions: EventCount,
-    /// An operator has taken it back although SMART says that it fails.
+    /// An operator has put the disk back into service, although SMART says that it is failing.
     pub is_kept: bool,
     pub counted: CountedTotals,
 }
@@ -76,7 +78,7 @@ impl DiskRow {
         self.fault_kind() == Some(DiskFaultKind::Hung)
     }
 
-    /// A drive that expects to fail.
+    /// A drive whose SMART health check has failed, if there is one.
     pub fn failed_drive(&self) -> Option<&Drive> {
         self.location.drives.iter().find(|d| d.smart.is_some_and(|s| s.passed == Some(false)))
     }
@@ -97,7 +99,8 @@ impl DiskRow {
         self.interruptions.count >= INTERRUPTIONS_MAX && !self.is_calm(now_unix_ms)
     }
 
-    /// The row after a report. If trouble `is_expected`, only bad pages count against the disk.
+    /// Returns the row updated with a report. `is_expected` is set while the host is in
+    /// maintenance, and then only bad pages count against the disk.
     #[must_use]
     pub fn after(&self, report: &DiskReport, is_expected: bool, now_unix_ms: u64) -> Self {
         let mut row = self.clone();
@@ -121,7 +124,8 @@ impl DiskRow {
         }
         let Some(fault) = &report.fault else { return row };
         if fault.kind() == DiskFaultKind::Hung {
-            // Overload looks the same, so a hang must not count against the drive permanently.
+            // Count a hang only as an interruption, which expires, because an overloaded drive
+            // looks the same.
             let count = weight * u64::from(row.fault.is_none());
             let is_calm = row.is_calm(now_unix_ms);
             row.interruptions.add(count, is_calm, now_unix_ms);
@@ -132,7 +136,9 @@ impl DiskRow {
         if row.fault.is_none() {
             row.fault_unix_ms = now_unix_ms;
         }
-        // Each start on a broken drive may fail in another file. And a stop repairs nothing.
+        // Keep the known fault of the drive if the new one is of the same kind, because each start
+        // on a broken drive may fail in a different file. Also keep it after a clean stop, which
+        // repairs nothing.
         let says_no_more = row.fault_kind().is_some_and(|known| {
             known.is_of_drive() && [known, DiskFaultKind::Stopped].contains(&fault.kind())
         });
@@ -142,7 +148,8 @@ impl DiskRow {
         row
     }
 
-    /// Keeps what SMART last said of a drive, because a dying one stops answering.
+    /// Fills in missing SMART data from the previous report, because a dying drive stops answering
+    /// SMART queries.
     fn completed(&self, mut location: DiskLocation) -> DiskLocation {
         for drive in location.drives.iter_mut().filter(|drive| drive.smart.is_none()) {
             let is_same = |known: &&Drive| match drive.serial.is_empty() {
@@ -164,7 +171,8 @@ pub struct NodeMark {
     pub high_water_mark: u64,
 }
 
-/// By the instance of each MDS node. Only clusters that have had a pool of two replicas have it.
+/// The high-water mark of each MDS node, by instance. Only clusters that have had a pool with two
+/// replicas have this row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeMarksRow(pub BTreeMap<[u8; 16], NodeMark>);
 

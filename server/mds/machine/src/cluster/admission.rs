@@ -34,8 +34,9 @@ fn is_about_mds(command: &Command) -> bool {
     )
 }
 
-/// Whether a command must wait until the metadata is known to be current. Commands caused by a
-/// heartbeat need not: that chunkserver has just shown that it has seen nothing newer.
+/// Whether a command must wait until the metadata is known to be current. Commands that a heartbeat
+/// causes need not wait, because that heartbeat has just shown that its chunkserver has seen no
+/// newer metadata.
 pub fn is_of_client(command: &Command) -> bool {
     use Command as C;
     let of_chunkserver = matches!(

@@ -14,18 +14,20 @@ use serde::{Deserialize, Serialize};
 pub(crate) const EVENTS_KEPT: u64 = 10_000;
 /// A reported deletion is a retry if it is among this many of the newest events.
 const RETRY_WINDOW: u64 = 64;
-/// After so many reported deletions of one kind in a row, further ones share events.
+/// After this many consecutive reported deletions of one kind, further ones are merged into shared
+/// events.
 const FLOOD_EVENTS: usize = 16;
 /// Separates the deletions of one event.
 const ALSO: &str = "; also ";
-/// An event takes further deletions for this long, and until its text has this length.
+/// Further deletions are appended to an event for this long, and until its text has reached
+/// `BATCH_TEXT_BYTES`.
 const BATCH_MS: u64 = 600_000;
 const BATCH_TEXT_BYTES: usize = 4000;
 
 /// What a problem means for guests. The cluster's health is the worst of them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Severity {
-    /// All guests are served, also after one more failure.
+    /// All guests are served, and still would be after one more failure.
     Served,
     /// One more failure may stall guests, their state is unknown, or an operator must act.
     AtRisk,
@@ -94,7 +96,7 @@ pub struct OpenProblemsRow {
 }
 
 impl OpenProblemsRow {
-    /// The events that lead from this row to `now`.
+    /// The events that describe the change from this row's problems to `now`.
     pub fn changes(&self, now: &[RecordedProblem], unix_ms: u64) -> Vec<EventRow> {
         let health = health_with(now);
         let ended = self.problems.iter().filter(|old| !old.is_among(now)).cloned();
@@ -126,7 +128,7 @@ pub(crate) fn record(tx: &mut Tx<'_>, problems: &[RecordedProblem], now_unix_ms:
     Ok(CommandOutcome::Done)
 }
 
-/// Call it in the command that deletes, so that neither happens without the other.
+/// Records a deletion. Call this in the command that deletes, so that the two are atomic.
 pub(crate) fn record_deletion(tx: &mut Tx<'_>, deletion: RecordedDeletion, unix_ms: u64) -> Step {
     let mut open: OpenProblemsRow = tx.get(&())?.unwrap_or_default();
     let health = health_with(&open.problems);
@@ -151,7 +153,7 @@ pub(crate) fn record_reported(tx: &mut Tx<'_>, deletion: &RecordedDeletion, unix
     record_deletion(tx, deletion.clone(), unix_ms)
 }
 
-/// Records the replicas that this command has given up.
+/// Records the replicas that this command has retired.
 pub(crate) fn record_retired(tx: &mut Tx<'_>, unix_ms: u64) -> Step {
     let changed: Vec<_> = tx.changed_keys::<RetiredRow>().collect();
     for (copyset, replica) in changed {
@@ -174,8 +176,8 @@ fn add_retired(tx: &mut Tx<'_>, name: &str, unix_ms: u64) -> Step {
     record_deletion(tx, RecordedDeletion::new(kind, text), unix_ms)
 }
 
-/// Adds a deletion to the newest event, if it fits there. Otherwise a rebalance, or the retention
-/// of a fleet, would push all other events out of the history.
+/// Appends a deletion to the newest event, if it fits there. Otherwise a rebalance, or the pruning
+/// of many volumes' snapshots, would push all other events out of the history.
 fn add_to_last(tx: &mut Tx<'_>, kind: &str, text: &str, unix_ms: u64) -> Step<bool> {
     let last = tx.get::<OpenProblemsRow>(&())?.map_or(0, |open| open.last_event);
     if let Some(mut event) = tx.get::<EventRow>(&last)?

@@ -49,9 +49,10 @@ pub struct MetadataVersion {
 /// A recovery that this metadata knows of, by [`MetadataVersion::recovery`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RecoveryRow {
-    /// It is part of this metadata's history.
+    /// The recovery is part of this metadata's history.
     Own,
-    /// Another MDS made it while this one continued. The disks that it has used are refused.
+    /// Another MDS did the recovery while this one kept running. The disks that the other MDS has
+    /// used are refused.
     Rival,
 }
 

@@ -107,8 +107,8 @@ pub fn knows(tx: &Tx<'_>, seen: &MetadataVersion) -> Step<bool> {
     Ok(lead.tag == seen.tag && ended.is_none_or(|next| seen.revision < next.revision))
 }
 
-/// Whether a version is worth an [`OutdatedRow`]. The first one stays, unless it may be a rival's
-/// and this one cannot be.
+/// Whether `seen` should be recorded in the [`OutdatedRow`]. The first recorded version is kept,
+/// unless it may come from a rival MDS and `seen` cannot.
 pub fn is_news(tx: &Tx<'_>, seen: &MetadataVersion) -> Step<bool> {
     if knows(tx, seen)? || is_of_rival(tx, seen)? {
         return Ok(false);

@@ -1,4 +1,5 @@
-//! Notification targets, what each has been told, and the failed backups that they must hear of.
+//! Notification targets, what each has been told, and the failed backups that must be reported to
+//! them.
 //!
 //! The leader decides what to send (`ogee_mds_planners::announcer`), and records each delivery
 //! afterwards. A new leader continues from these rows, so it repeats at most one message.
@@ -21,9 +22,9 @@ use ogee_common::id::ServiceTaskId;
 use ogee_proto::Work;
 use serde::{Deserialize, Serialize};
 
-/// Older failures are only counted.
+/// How many failed backups are stored in detail. Older failures are only counted.
 const FAILED_BACKUPS_KEPT: usize = 20;
-/// The volumes of a larger group are not all named, and a longer error is cut.
+/// Limits on the record of one failure: how many volumes are named, and the length of the error.
 const VOLUMES_NAMED_MAX: usize = 4;
 const ERROR_BYTES_MAX: usize = 400;
 

@@ -9,7 +9,8 @@ use std::fmt;
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedEndpoint(pub Vec<u8>);
 
-/// Commands are logged, and in a cluster without TLS the key is no secret.
+/// Hides the bytes, because commands are logged, and in a cluster without TLS the encryption key is
+/// not secret.
 impl fmt::Debug for SealedEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("(secret)")
@@ -18,7 +19,7 @@ impl fmt::Debug for SealedEndpoint {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotifySettings {
-    /// Random. It tells this target from an earlier one with the same name.
+    /// A random id, which distinguishes this target from an earlier one with the same name.
     pub id: u64,
     pub endpoint: SealedEndpoint,
     /// Describes the endpoint without its secrets.
@@ -31,9 +32,9 @@ pub struct NotifySettings {
 /// What a target has been told.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotifyProgress {
-    /// The problems whose beginning it has heard of, but not their end.
+    /// The problems that the target was told about, and whose end it has not been told yet.
     pub announced: Vec<RecordedProblem>,
-    /// It has heard of the failures up to this [`FailedBackupsRow::count`].
+    /// The target has been told of the failed backups up to this [`FailedBackupsRow::count`].
     pub failed_backups: u64,
     pub delivered_unix_ms: Option<u64>,
 }
@@ -47,7 +48,7 @@ pub struct NotifyTargetRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedBackup {
     pub task: ServiceTaskId,
-    /// Empty for the record of the site.
+    /// Empty if the task was writing the site record.
     pub volumes: Vec<String>,
     pub repository: String,
     pub error: String,

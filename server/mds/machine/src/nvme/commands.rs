@@ -27,7 +27,7 @@ pub enum NvmeCommand {
     Change(NvmeExportId, NvmeChange),
     /// Returns the volume as it was, unless the export is of a snapshot.
     Delete(NvmeExportId),
-    /// Skips those that are out of date.
+    /// Gives exports new owners. Appointments for an export that has changed since are skipped.
     Appoint(Vec<Appointment>),
     /// Adds a gateway, or replaces the row of that name if it has the incarnation `instead_of`.
     Register {
@@ -35,8 +35,8 @@ pub enum NvmeCommand {
         instead_of: u64,
     },
     Forget(NvmeGatewayId),
-    /// After a recovery: a gateway has served this export all along, to the hosts with these ids.
-    /// Without any, an unclaimed export ends.
+    /// Confirms an export after a metadata recovery: a gateway has kept serving it to the hosts
+    /// with these ids. If there are no such hosts, an unclaimed export ends.
     Confirm(NvmeExportId, BTreeSet<u64>),
 }
 
@@ -48,7 +48,7 @@ pub struct NewNvmeExport {
     pub uuid: [u8; 16],
     /// The gateways to try first, if the change names none.
     pub preferred: Vec<NvmeGatewayId>,
-    /// An existing export gets the change.
+    /// If the export already exists, apply the change to it instead of failing.
     pub exist_ok: bool,
 }
 
@@ -57,9 +57,9 @@ pub struct NvmeChange {
     pub disallow: BTreeSet<Nqn>,
     pub allow: BTreeMap<Nqn, Option<ChapSecrets>>,
     pub shared: Option<bool>,
-    /// Unless empty, they replace the present ones.
+    /// Unless this is empty, it replaces the export's gateways.
     pub gateways: BTreeSet<NvmeGatewayId>,
-    /// Random, in case the export needs a new name.
+    /// A random NQN, which is used if the export needs a new name.
     pub spare_nqn: String,
     pub spare_uuid: [u8; 16],
 }
@@ -97,7 +97,8 @@ fn confirm(tx: &mut Tx<'_>, id: NvmeExportId, hosts: &BTreeSet<u64>, now_ms: u64
     row.end_doubt();
     row.drain_revision = nvme::next_revision(tx)?;
     if std::mem::take(&mut row.is_unclaimed) {
-        // Only a host that has stayed proves that the NQN has not changed.
+        // End the export if no host is left, because only a host that has stayed connected proves
+        // that the NQN has not changed since the metadata copy was made.
         if row.hosts.is_empty() {
             return ending::end(
                 tx,
@@ -186,7 +187,8 @@ pub(crate) fn change(
         }
         row.remove_hosts(|nqn, _| !wanted.allow.contains_key(nqn));
     }
-    // A typo must not look like a fence. A former host passes, so that a removal can be repeated.
+    // Refuse an unknown host, so that a typing error does not appear to have fenced a host. A
+    // former host is accepted, so that a removal can be repeated.
     if let Some(host) = wanted.disallow.iter().find(|nqn| row.is_unknown_host(nqn)) {
         return Err(NvmeRefusal::UnknownHost { name, host: host.to_string() }.into());
     }
@@ -195,11 +197,12 @@ pub(crate) fn change(
     if row.is_in_doubt || row.hosts.len() < hosts_before {
         row.drain_revision = nvme::next_revision(tx)?;
     }
-    // A new name harms nobody while there are no hosts.
+    // A returning host may still have stale writes queued for the old NQN. While the export has no
+    // hosts, it can simply get a new NQN.
     if row.hosts.is_empty() && wanted.allow.keys().any(|nqn| row.may_have_stale_writes(nqn)) {
         row.nqn.clone_from(&wanted.spare_nqn);
         row.uuid = wanted.spare_uuid;
-        // A repeat of this change must still know the hosts that it has removed.
+        // Keep the hosts that this change removes, so that repeating it does not fail.
         row.former_hosts
             .retain(|nqn| wanted.disallow.contains(nqn) && !wanted.allow.contains_key(nqn));
         row.has_unknown_former_hosts = false;
@@ -207,7 +210,8 @@ pub(crate) fn change(
     }
     for (nqn, secrets) in &wanted.allow {
         match row.hosts.get(nqn) {
-            // Linux gives a path up permanently when its secret no longer fits.
+            // Refuse to add a secret to a host that is already allowed without one, because Linux
+            // gives up a path permanently when its authentication fails.
             Some(known) if known.secrets.is_none() && secrets.is_some() => {
                 return Err(NvmeRefusal::HasNoSecret { name, host: nqn.to_string() }.into());
             }
@@ -247,7 +251,8 @@ pub(crate) fn change(
 pub(crate) fn delete(tx: &mut Tx<'_>, id: NvmeExportId) -> Step {
     let row = nvme::find(tx, id)?;
     nvme::remove(tx, id, &row)?;
-    // The client of an unclaimed export may be a VM. A gateway detaches by itself.
+    // Do not end the attach of an unclaimed export, because its client may be a VM. If it is a
+    // gateway, it detaches by itself.
     if row.snapshot.is_some() || row.is_unclaimed {
         return Ok(CommandOutcome::Done);
     }

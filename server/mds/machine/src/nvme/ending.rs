@@ -20,7 +20,8 @@ pub(crate) fn end(
     now_ms: u64,
 ) -> Step<()> {
     nvme::remove(tx, id, row)?;
-    // A tenant could otherwise push everything else out of the history.
+    // Record no event for a tenant's export, except after a salvage. A tenant could otherwise push
+    // all other events out of the history.
     if row.tenant.is_none() || why == SALVAGED {
         let name = unless_refused(nvme::name_of(&tx.before(), row.volume, row.snapshot))?;
         let name = name.unwrap_or_else(|| row.volume.to_string());
@@ -31,7 +32,8 @@ pub(crate) fn end(
     Ok(())
 }
 
-/// Ends the exports of snapshots with chunks in `copysets`. Those of volumes end with their attach.
+/// Ends the exports of snapshots that have chunks in `copysets`. The exports of volumes end anyway,
+/// because the salvage ends their attach.
 pub(crate) fn after_salvage(
     tx: &mut Tx<'_>,
     copysets: &BTreeSet<CopysetId>,

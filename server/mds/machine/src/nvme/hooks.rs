@@ -34,7 +34,8 @@ pub(crate) fn follow(tx: &mut Tx<'_>, command: &Command, now_ms: u64) -> Step<()
         }
     }
     touched.into_iter().try_for_each(|id| follow_content(tx, id, command, now_ms))?;
-    // Gateways check that they have the key.
+    // A volume's key may have changed. Give its exports a new revision, so that the gateways check
+    // that they have the key.
     for volume in Vec::from_iter(tx.changed_keys::<VolumeOptionsRow>()) {
         for (_, ExportedRow(id)) in tx.under::<ExportedRow>(&volume)? {
             nvme::store(tx, id, nvme::find(tx, id)?)?;
@@ -80,8 +81,9 @@ fn follow_content(tx: &mut Tx<'_>, id: NvmeExportId, command: &Command, now_ms: 
     }
 }
 
-/// For recovered rows: ends the exports that have ended since the copy was made, and returns
-/// them. The others are in doubt. `is_left` tells the layers that are no longer a head.
+/// Updates the exports after a metadata recovery. Removes and returns those that have ended since
+/// the copy was made, and marks the others as in doubt. `is_left` says whether a layer is no longer
+/// its volume's head.
 pub fn after_recovery(
     tx: &mut Tx<'_>,
     is_left: impl Fn(LayerId) -> bool,

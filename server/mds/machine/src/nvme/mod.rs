@@ -26,7 +26,7 @@ use crate::volumes::namespace;
 use crate::volumes::origins::LIVE;
 use ogee_common::id::{NvmeExportId, VolumeId, VolumeSnapshotId};
 
-/// The ownership period of an export that has no owner.
+/// The holder id with which an export keeps its volume attached while no gateway owns it.
 pub(crate) const VACANT: u64 = u64::MAX;
 
 /// Fails with `NotFound`.
@@ -76,7 +76,8 @@ fn remove(tx: &mut Tx<'_>, id: NvmeExportId, row: &NvmeExportRow) -> Step<()> {
     next_revision(tx).map(drop)
 }
 
-/// Hidden snapshots, and the temporary ones of backups, have names with a leading dot.
+/// The snapshot, unless it is hidden or a backup's temporary one. Those have names with a leading
+/// dot.
 fn visible_snapshot(tx: &Tx<'_>, id: VolumeSnapshotId) -> Step<Option<SnapshotRow>> {
     Ok(tx.get::<SnapshotRow>(&id)?.filter(|row| !row.name.starts_with('.')))
 }

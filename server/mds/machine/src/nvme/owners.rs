@@ -17,7 +17,8 @@ pub(crate) fn begin_holding(
     owner: Option<NvmeOwner>,
 ) -> Step<()> {
     row.owner = owner;
-    // The new owner learns of its ownership period together with the present hosts.
+    // Nothing is left to drain, because the new owner gets the current list of hosts together with
+    // its ownership.
     row.drain_revision = 0;
     let mut volume: VolumeRow = tx.expect(&row.volume)?;
     if volume.attached.is_none() || !sim::injected(InjectedBug::NvmeSharedEpoch) {
@@ -33,7 +34,8 @@ pub(crate) fn begin_holding(
     let old = volume.attached.replace(reserved);
     tx.put(&row.volume, &volume);
     match old {
-        // Nobody has had an epoch since the last fence.
+        // No gateway has resumed the previous attach, so nobody can have written since the last
+        // fence.
         Some(old) if old.is_reserved() => return Ok(()),
         Some(_) => taking::mark_unclean(tx, volume.layer)?,
         None => {}
@@ -41,7 +43,8 @@ pub(crate) fn begin_holding(
     taking::fence_older(tx, &volume)
 }
 
-/// The size of what an export serves. `None` if the export has lost it.
+/// The size of the volume or snapshot that an export serves. `None` if the snapshot is gone, or the
+/// export no longer holds the volume's attach.
 pub(crate) fn held_size(tx: &Tx<'_>, row: &NvmeExportRow) -> Step<Option<u64>> {
     if let Some(id) = row.snapshot {
         return Ok(nvme::visible_snapshot(tx, id)?.map(|snapshot| snapshot.size_bytes));

@@ -4,7 +4,7 @@ use crate::limits::{NVME_HOSTS_MAX, NVME_PATHS_MAX};
 use ogee_proto::MdsErrorKind;
 use serde::{Deserialize, Serialize};
 
-/// A `name`, also as the only field, is `VOLUME` or `VOLUME@SNAPSHOT`.
+/// In these variants, a `name` field or a sole string field is `VOLUME` or `VOLUME@SNAPSHOT`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum NvmeRefusal {
     #[error("{0} is exported over NVMe; disconnect its hosts, then: ogee nvme rm {0}")]
@@ -81,7 +81,8 @@ impl NvmeRefusal {
             | Self::ExportGone
             | Self::NoSuchHost { .. }
             | Self::NoSuchGateway(_) => MdsErrorKind::NotFound,
-            // A script would take `NotFound` for an unknown host as "removed already".
+            // An unknown host is not `NotFound`, because a script would take that to mean "already
+            // removed".
             Self::UnknownHost { .. }
             | Self::NotShared(_)
             | Self::NoGateways

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// By a recovery. Linux counts up to the id in each scan, so ids must stay small.
+/// How many namespace ids a metadata recovery skips. Linux scans all ids up to the highest one, so
+/// they must stay small.
 const NAMESPACE_IDS_SKIPPED: u32 = 1000;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,17 +23,17 @@ pub struct NvmeExportRow {
     pub nqn: String,
     pub uuid: [u8; 16],
     pub size_bytes: u64,
-    /// The volume's, when it was exported.
+    /// The volume's tenant at the time of the export.
     pub tenant: Option<String>,
     pub created_unix_ms: u64,
     pub shared: bool,
     pub hosts: BTreeMap<Nqn, NvmeHost>,
-    /// The first [`NVME_HOSTS_MAX`] that were removed under this `nqn`, or by the change that chose
-    /// it.
+    /// The hosts that were removed while the export had this `nqn`, or by the change that chose it.
+    /// Only the first [`NVME_HOSTS_MAX`] are kept.
     pub former_hosts: BTreeSet<Nqn>,
     /// `former_hosts` is incomplete: there were more, or a recovery may have lost some.
     pub has_unknown_former_hosts: bool,
-    /// How many namespace ids above 1 it has given out.
+    /// How many namespace ids above 1 have been assigned.
     pub further_namespace_ids: u32,
     /// Its gateways, each with the number of its range of controller ids.
     pub paths: BTreeMap<NvmeGatewayId, u8>,
@@ -40,15 +41,15 @@ pub struct NvmeExportRow {
     pub last_range: u8,
     /// An operator has chosen the gateways.
     pub is_pinned: bool,
-    /// A snapshot never has one.
+    /// The gateway that serves the export. The export of a snapshot never has an owner.
     pub owner: Option<NvmeOwner>,
     pub revision: u64,
-    /// A removed host may write until the owner has put this revision into force.
+    /// A removed host can still write until the owner has applied this revision.
     pub drain_revision: u64,
-    /// It comes from recovered metadata, so it may name hosts that were removed.
+    /// The row comes from recovered metadata, so it may list hosts that have since been removed.
     pub is_in_doubt: bool,
-    /// It is in doubt, and the recovery has found a newer client, which may or may not be its
-    /// owner.
+    /// The export is in doubt, and the recovery found that a newer client has attached the volume.
+    /// That client may or may not be the export's owner.
     pub is_unclaimed: bool,
 }
 
@@ -65,14 +66,16 @@ impl NvmeExportRow {
         });
     }
 
-    /// It is neither a present nor a former host. Never true once `former_hosts` is full.
+    /// Whether `host` is neither a present nor a former host. Always false once `former_hosts` is
+    /// full.
     pub(super) fn is_unknown_host(&self, host: &Nqn) -> bool {
         let former = &self.former_hosts;
         !self.hosts.contains_key(host) && !former.contains(host) && former.len() < NVME_HOSTS_MAX
     }
 
-    /// A removed host keeps its queued writes, and keeps reconnecting. They are stale once another
-    /// host has had the disk.
+    /// Whether `host` could send stale writes if it were allowed again. A removed host keeps its
+    /// queued writes and keeps reconnecting, and those writes are stale once another host has had
+    /// the disk.
     pub(super) fn may_have_stale_writes(&self, host: &Nqn) -> bool {
         let former = &self.former_hosts;
         let has_had_others = former.len() > 1 || !self.hosts.is_empty();
@@ -80,7 +83,9 @@ impl NvmeExportRow {
             && (self.has_unknown_former_hosts || (former.contains(host) && has_had_others))
     }
 
-    /// Hosts may have come and gone after the copy of the metadata was made.
+    /// Ends the doubt after a recovery. Hosts may have been added and removed since the metadata
+    /// copy was made, so any host may have stale writes, and their namespace ids must not be
+    /// reused.
     pub(super) fn end_doubt(&mut self) {
         self.is_in_doubt = false;
         self.has_unknown_former_hosts = true;
@@ -88,7 +93,7 @@ impl NvmeExportRow {
             self.further_namespace_ids.saturating_add(NAMESPACE_IDS_SKIPPED);
     }
 
-    /// Why it waits for an operator, if it does.
+    /// If the export is waiting for an operator's confirmation, the refusal that says so.
     pub fn doubt(&self, name: &str) -> Option<NvmeRefusal> {
         let refusal = if self.is_unclaimed { NvmeRefusal::Unclaimed } else { NvmeRefusal::InDoubt };
         self.is_in_doubt.then(|| refusal(name.to_owned()))
@@ -97,12 +102,13 @@ impl NvmeExportRow {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NvmeHost {
-    /// New each time that the host is allowed.
+    /// A new id is assigned each time that the host is allowed.
     pub id: u64,
     pub secrets: Option<ChapSecrets>,
-    /// A tenant has allowed it, and may have named somebody else's host.
+    /// The host was allowed by a tenant, which may have given the NQN of somebody else's host.
     pub by_tenant: bool,
-    /// Under which it sees the disk. A new one makes the writes fail that it still holds.
+    /// The namespace id under which the host sees the disk. Assigning a new id makes the writes
+    /// that the host still has queued fail.
     pub namespace_id: u32,
 }
 
@@ -156,7 +162,8 @@ pub struct NvmeRowsUpdate {
 }
 
 impl NvmeRowsUpdate {
-    /// `None` if it changes nothing. A recovery may change only the revision.
+    /// The update for the changes in `tx`, or `None` if there are none. A recovery may change only
+    /// the revision.
     pub(crate) fn of(tx: &Tx<'_>) -> Result<Option<Self>, RowError> {
         let is_revision = |counter: u8| counter == Counter::NvmeRevision as u8;
         if !tx.changed_keys::<CounterRow>().any(is_revision)

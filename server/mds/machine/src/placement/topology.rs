@@ -52,7 +52,8 @@ pub fn register(
         return Err(CommandRefusal::PoolFixed { id, pool: old.pool.clone() }.into());
     }
     if known.is_some() && old.is_none() {
-        // It was removed. A reboot of its host must not fill it again.
+        // The disk was removed from the cluster. Register it as out, so that a reboot of its host
+        // does not put data on it again.
         tx.put(&id, &OutRow { reason: OutReason::Asked, since_unix_ms: now_unix_ms });
     }
     put_chunkserver(tx, id, new, old.map_or(now_unix_ms, |old| old.registered_unix_ms))?;

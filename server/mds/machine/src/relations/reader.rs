@@ -56,7 +56,8 @@ impl<'a> Rows<'a> {
         let number = usize::from(R::TABLE.number);
         self.read.borrow_mut()[number] = true;
         let table = self.tables[number].get_or_init(|| {
-            // Tests measure the work of a command by this counter.
+            // Restore this counter afterwards, because tests use it to measure the work of a
+            // command.
             let decoded = ROWS_DECODED.get();
             let rows = self.tx.all::<R>();
             ROWS_DECODED.set(decoded);

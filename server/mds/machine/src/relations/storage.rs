@@ -20,7 +20,8 @@ use ogee_common::id::LayerId;
 use ogee_common::limits::CHUNKS_PER_SEGMENT;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Otherwise two replicas of a copyset could be placed on one drive.
+/// Checks that all chunkservers of a drive are in one zone. Otherwise two replicas of a copyset
+/// could be placed on that drive.
 pub(super) fn drives(rows: &Rows<'_>) -> Checked {
     let mut zones = BTreeMap::new();
     for (id, row) in rows.all::<ChunkserverRow>()? {
@@ -172,7 +173,7 @@ pub(super) fn replicas(rows: &Rows<'_>) -> Checked {
     rows.index(hosted.into_iter().map(|key| (key, HostedRow)))
 }
 
-/// An id above its counter would be given out a second time.
+/// Checks that no id exceeds its counter, because such an id would be issued a second time.
 pub(super) fn ids(rows: &Rows<'_>) -> Checked {
     fn counted<R>(rows: &Rows<'_>, counter: Counter, number: fn(&R::Key) -> u64) -> Checked
     where

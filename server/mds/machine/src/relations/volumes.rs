@@ -120,7 +120,8 @@ pub(super) fn ancestry(rows: &Rows<'_>) -> Checked {
     rows.index(children)
 }
 
-/// The leader finds snapshots to delete or to confirm only through this index.
+/// Checks the index of unsettled snapshots, which is the leader's only way to find snapshots to
+/// delete or to confirm.
 pub(super) fn unsettled(rows: &Rows<'_>) -> Checked {
     let mirrors = rows.all::<MirrorRow>()?;
     let mut kept: BTreeSet<&VolumeSnapshotId> = BTreeSet::new();

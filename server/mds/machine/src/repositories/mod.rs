@@ -59,9 +59,10 @@ pub fn lazy_layers(tx: &Tx<'_>, name: &str) -> Step<Vec<LayerId>> {
 /// Whether a host may have a repository's secrets, because it may attach a volume that reads from
 /// that repository.
 ///
-/// The secrets open the backups of all volumes, so a tenant must not be able to direct them to a
-/// host. It could otherwise restore a volume lazily and assign it to a host that it has captured.
-/// For the same reason, Kubernetes nodes never get them: their controller can pose as any node.
+/// The secrets give access to the backups of all volumes, so a tenant must not be able to have them
+/// sent to a host. Otherwise it could restore a volume lazily and assign it to a host that it has
+/// compromised. For the same reason, Kubernetes nodes never get the secrets, because their
+/// controller can impersonate any node.
 pub fn is_needed_by(tx: &Tx<'_>, spec: &RepositorySpec, host: &Principal) -> Step<bool> {
     if host.tenant().is_some() || host.enrollment().is_some() {
         return Ok(false);
@@ -69,7 +70,8 @@ pub fn is_needed_by(tx: &Tx<'_>, spec: &RepositorySpec, host: &Principal) -> Ste
     let counts_tenants =
         host.scope == Scope::All || spec.for_tenant_volumes || !spec.stores_secrets();
     for layer in lazy_layers(tx, &spec.name)? {
-        // The layer's own volume may have moved on, and need the backup only for a snapshot.
+        // Include the layer's own volume. Its head may no longer descend from this layer, but one
+        // of its snapshots may still need the backup.
         let own = tx.expect::<LayerRow>(&layer)?.volume;
         for volume in backups::heads_above(tx, layer)?.into_iter().chain([own]) {
             if let Some(row) = tx.get::<VolumeRow>(&volume)?
@@ -84,7 +86,7 @@ pub fn is_needed_by(tx: &Tx<'_>, spec: &RepositorySpec, host: &Principal) -> Ste
 }
 
 /// Fails with `InUse` while a lazy restore reads from the repository, or an active policy uses it.
-/// Status would call such a policy healthy until its next run is overdue.
+/// Without its repository, such a policy would be shown as healthy until its next run was overdue.
 pub fn refuse_in_use(tx: &Tx<'_>, name: &str) -> Step<()> {
     if !lazy_layers(tx, name)?.is_empty() {
         return refuse(RepositoryRefusal::Hydrating(name.to_owned()));

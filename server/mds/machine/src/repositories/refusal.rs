@@ -3,7 +3,8 @@
 use ogee_proto::MdsErrorKind;
 use serde::{Deserialize, Serialize};
 
-/// A snapclone names the cluster's repositories and its own in one call, and each get half of it.
+/// The maximum number of repositories. A snapclone lists the cluster's repositories and its locally
+/// configured ones in a single call, so each kind gets half of that call's limit.
 pub const REPOSITORIES_MAX: usize = ogee_common::limits::SERVICE_TASK_CHOICES_MAX / 2;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]

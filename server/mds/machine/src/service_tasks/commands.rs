@@ -176,8 +176,9 @@ pub(crate) fn cancel(
     Ok(task)
 }
 
-/// Ends all open restores without their cleanup, for a recovery of the metadata. One may have ended
-/// after the copy was made. To resume or undo it would destroy what a guest has written since.
+/// Fails all open restores without running their cleanup, as part of a metadata recovery. A restore
+/// may have finished after the copy was made, and resuming or undoing it would destroy what a guest
+/// has written since.
 pub fn fail_restores(tx: &mut Tx<'_>, now_unix_ms: u64) -> Step<Vec<ServiceTaskId>> {
     let mut failed = vec![];
     for (task, row) in service_tasks::open(tx)? {
@@ -191,7 +192,8 @@ pub fn fail_restores(tx: &mut Tx<'_>, now_unix_ms: u64) -> Step<Vec<ServiceTaskI
     Ok(failed)
 }
 
-/// A retry by the current owner succeeds, because the first answer may have been lost.
+/// Takes a task for `owner`. A retry by the current owner succeeds, because the first reply may
+/// have been lost.
 fn take(
     tx: &mut Tx<'_>,
     task: ServiceTaskId,

@@ -10,7 +10,7 @@
 //! - An idempotency key creates one task, as long as that task is kept.
 //! - Each [`Lane`] and each tenant keeps at most [`crate::limits::SERVICE_TASKS_KEPT_MAX`] ended
 //!   tasks.
-//! - No command reads more rows because many tasks are open.
+//! - The number of rows that a command reads does not grow with the number of open tasks.
 //!
 //! This module has no timeouts and does not carry out tasks. The leader decides whether an owner is
 //! alive. A wrong decision wastes work but is safe.
@@ -85,7 +85,8 @@ pub fn open(tx: &Tx<'_>) -> Step<Vec<(ServiceTaskId, ServiceTaskRow)>> {
     ids.into_iter().map(|(id, OpenServiceTaskRow)| Ok((id, tx.expect(&id)?))).collect()
 }
 
-/// The volumes that are at [`Work::sources`] now. A missing one is 0, which fails the task.
+/// The ids of the volumes that currently have the paths in [`Work::sources`]. A missing volume gets
+/// id 0, which later fails the task.
 pub fn sources_of(tx: &Tx<'_>, work: &Work) -> Step<Vec<VolumeId>> {
     let mut sources = vec![];
     for path in work.sources() {
@@ -95,7 +96,8 @@ pub fn sources_of(tx: &Tx<'_>, work: &Work) -> Step<Vec<VolumeId>> {
     Ok(sources)
 }
 
-/// The work with the paths that its volumes have now. That of a deleted volume stays as it is.
+/// Returns `work` with the current paths of its volumes. The path of a deleted volume is left
+/// unchanged.
 pub fn present_work(tx: &Tx<'_>, work: &Work, sources: &[VolumeId]) -> Step<Work> {
     let update = |path: &mut String, volume: &VolumeId| -> Step<()> {
         if let Some(row) = tx.get::<VolumeRow>(volume)?.filter(|row| !row.is_deleted()) {

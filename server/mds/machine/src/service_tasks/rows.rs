@@ -53,14 +53,14 @@ impl ServiceTaskState {
 /// A service task. Only the daemons interpret its note and its result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceTaskRow {
-    /// As it was requested. Its paths may be out of date.
+    /// The work as it was requested. Its paths may be out of date.
     pub work: Work,
     /// Name of the backup repository. Only daemons that know this repository take the task.
     /// Empty if it needs none.
     pub repository: String,
     /// The volumes at [`Work::sources`] when the task was created; 0 where there was none.
     pub sources: Vec<VolumeId>,
-    /// Likewise the snapshot that the work names.
+    /// The snapshot that the work named when the task was created, if any.
     pub source_snapshot: Option<VolumeSnapshotId>,
     pub state: ServiceTaskState,
     /// The instance that took the task last; 0 if never taken or released.
@@ -96,12 +96,13 @@ pub struct EndedServiceTaskRow(pub ServiceTaskId);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceTaskKeyRow(pub ServiceTaskId);
 
-/// A class of service tasks. The lanes share the workers, and each keeps its own ended tasks. So
-/// thousands of tasks in one lane neither delay nor displace those in another.
+/// A class of service tasks. The lanes share the workers, but each has its own queues and its own
+/// history of ended tasks. So thousands of tasks in one lane neither delay the tasks of another nor
+/// push them out of the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Lane {
-    /// Somebody has asked for it, and probably waits.
+    /// Tasks that a user has requested, and is probably waiting for.
     Asked = 0,
     Policy = 1,
     Hydrate = 2,
@@ -142,7 +143,8 @@ pub struct QueuedTaskRow(pub ServiceTaskId);
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskTenantRow(pub String);
 
-/// The tasks that a tenant has asked for. They count in no [`LaneRow`], so they displace no others.
+/// The tasks that a tenant has requested. They are not counted in any [`LaneRow`], so they cannot
+/// crowd out other tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenantTasksRow {
     pub open: u64,

@@ -24,8 +24,9 @@ pub fn set(tx: &mut Tx<'_>, volume: VolumeId, snapshot: VolumeSnapshotId, origin
     Ok(CommandOutcome::Done)
 }
 
-/// Checks that a volume may adopt `disk`, and returns whether it has done so before. A deleted one
-/// may, for the sake of its snapshots. Fails with `NotFound`, `InUse` or `Attached`.
+/// Checks that a volume may adopt `disk`, and returns whether it has already done so. A deleted
+/// volume may adopt an id too, so that its snapshots can. Fails with `NotFound`, `InUse` or
+/// `Attached`.
 pub fn check(tx: &Tx<'_>, id: VolumeId, disk: DiskId) -> Step<bool> {
     let volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
     let refuse = |why: String| Err(CommandRefusal::CannotAdopt { disk, why }.into());
@@ -48,22 +49,24 @@ pub fn check(tx: &Tx<'_>, id: VolumeId, disk: DiskId) -> Step<bool> {
         return refuse(format!("{path} has it; see --replace in: ogee backup restore --help"));
     }
     attach::refuse_during_migration(&volume)?;
-    // A recovery may have lost the adoption, and found the guest that has booted since.
+    // Allow an attach that a metadata recovery has found (holder 0). The recovery may have lost the
+    // adoption, and that client is then the guest that has booted since.
     match volume.attached.filter(|attached| attached.holder != 0) {
         Some(attached) => Err(attached.refusal().into()),
         None => Ok(false),
     }
 }
 
-/// Gives a volume the id `disk`, and its restored snapshots the ids that they had with that. Fails
-/// like [`check`].
+/// Gives a volume the id `disk`, and gives its restored snapshots the ids that they had as
+/// snapshots of that disk. Fails like [`check`].
 pub fn adopt(tx: &mut Tx<'_>, id: VolumeId, disk: DiskId, now_unix_ms: u64) -> Step {
     let mut row: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
     if !check(tx, id, disk)? {
         give(tx, id, None, disk)?;
         if row.attached.is_none() {
-            // The old volume's epochs are unknown, and a saved guest may hold any. They began at 0
-            // or at the time of an earlier adoption, and rose more slowly than the clock.
+            // The original volume's epochs are unknown, and a saved guest may hold any of them. Use
+            // the time in milliseconds, which is higher than all of them: they began at 0 or at the
+            // time of an earlier adoption, and rose more slowly than the clock.
             row.epoch = row.epoch.max(AttachEpoch(now_unix_ms));
             row.outdate_guests();
             tx.put(&id, &row);

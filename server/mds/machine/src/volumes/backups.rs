@@ -39,9 +39,9 @@ pub const PLACEMENTS_MAX: usize = 64;
 /// What a lazy volume is created on.
 #[derive(Debug, Clone, Copy)]
 pub enum Base<'a> {
-    /// It has no parent, and lies in the pool of this name.
+    /// The volume has no parent, and is created in the pool of this name.
     Pool(&'a str),
-    /// It is a clone.
+    /// The volume is a clone of this snapshot.
     Snapshot(VolumeSnapshotId),
 }
 
@@ -76,8 +76,8 @@ pub fn create(
     info::volume_now(tx, id)
 }
 
-/// Makes a layer lazy that this transaction has created. Behind the backup's end, the layer reads
-/// its ancestors without their backups.
+/// Puts a backup below a layer that this transaction has created, which makes the layer lazy.
+/// Beyond the end of the backup, the layer reads its ancestors without their backups.
 ///
 /// # Errors
 /// `InvalidArgument` for a copyset outside the pool; `Unavailable` unless each placement has 64.
@@ -122,8 +122,8 @@ pub fn refuse_hydrating(tx: &Tx<'_>, layer: LayerId) -> Step<()> {
     Err(CommandRefusal::Hydrating { repository: row.repository, backup: row.backup }.into())
 }
 
-/// Records that a layer no longer needs its backup. A no-op if it has none or is gone.
-/// Fails with `PlanOutdated` if a salvage may have taken pages away behind the hydrator's pass,
+/// Records that a layer no longer needs its backup. Does nothing if it has no backup or is gone.
+/// Fails with `PlanOutdated` if a salvage may have lost pages that the hydrator had already copied,
 /// and with `InUse` while an ancestor is lazy.
 pub fn complete(tx: &mut Tx<'_>, layer: LayerId, salvages: u64) -> Step {
     if let Some(backup) = tx.get::<BackupRow>(&layer)? {

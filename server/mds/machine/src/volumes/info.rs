@@ -92,7 +92,7 @@ fn volume_at(
     })
 }
 
-/// The snapshot of another volume that this one reads through: its present name, and its ids.
+/// The snapshot of another volume from which this volume was cloned: its current name and its ids.
 fn parent(tx: &Tx<'_>, row: &VolumeRow) -> Step<Option<(String, (VolumeId, VolumeSnapshotId))>> {
     let mut parent = tx.get::<LayerRow>(&row.first_layer)?.and_then(|layer| layer.parent);
     if parent.is_none() && row.layer != row.first_layer {
@@ -160,8 +160,9 @@ pub fn visible(tx: &Tx<'_>, rows: &[(VolumeSnapshotId, SnapshotRow)]) -> Step<Ve
     Ok(list)
 }
 
-/// The other volumes that read through a snapshot. The row counts layers, and a volume that was
-/// restored in place may have several. This reads a row per clone, so only listings use it.
+/// How many other volumes depend on a snapshot. The snapshot's row counts layers instead, and a
+/// volume that was restored in place may have several. This reads one row per clone, so only
+/// listings use it.
 fn clone_count(tx: &Tx<'_>, row: &SnapshotRow) -> Step<u32> {
     if row.clones <= 1 {
         return Ok(row.clones);

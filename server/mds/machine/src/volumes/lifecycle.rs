@@ -128,7 +128,8 @@ pub fn name_again(tx: &mut Tx<'_>, id: VolumeId, path: &str, create_parents: boo
 /// with `NotFound`, `AlreadyExists` or `InvalidArgument`.
 pub fn rename(tx: &mut Tx<'_>, path: &str, new_path: &str, create_parents: bool) -> Step {
     let (id, row) = namespace::volume(tx, path)?;
-    // A rename by id that is repeated finds its work done.
+    // A rename by id succeeds without a change if the volume already has the new path, so that it
+    // can be retried.
     if namespace::id_in(tx, path)?.is_none() || namespace::path_of(tx, &row)? != new_path {
         name_again(tx, id, new_path, create_parents)?;
         forget_name(tx, &row);
@@ -142,7 +143,7 @@ pub fn extend(tx: &mut Tx<'_>, path: &str, size_bytes: u64) -> Step {
     let (id, mut row) = namespace::volume(tx, path)?;
     namespace::check_size(row.size_bytes, size_bytes, options::of(tx, id)?.sector_bytes)?;
     if size_bytes != row.size_bytes {
-        // The two hypervisors must agree about the size.
+        // Refuse during a live migration, because the two hypervisors must agree about the size.
         attach::refuse_during_migration(&row)?;
     }
     row.size_bytes = size_bytes;

@@ -1,7 +1,8 @@
 //! The VM or claim that a volume belongs to.
 //!
-//! Invariant: once a volume has such an owner, only [`hand_over`] gives it another. A resume
-//! repeats a hand-over that a recovery has lost.
+//! Invariant: once a volume has an owner, only [`hand_over`] gives it another. The exception is a
+//! client that resumes its attach after a metadata recovery, which restores a change of owner that
+//! the recovery lost.
 
 use crate::refusal::CommandRefusal;
 use crate::tx::Tx;
@@ -11,7 +12,8 @@ use crate::{Step, attach};
 use ogee_common::id::VolumeId;
 use ogee_common::owner::Owner;
 
-/// Fails with `InUse` if the volume has another owner. A tool names none, and passes.
+/// Fails with `InUse` if the volume has an owner other than `wanted`. A tool passes `None`, and is
+/// always admitted.
 pub fn admit(
     id: VolumeId,
     volume: &VolumeRow,

@@ -1,18 +1,19 @@
 //! Finds the hosts whose wall clock is wrong.
 //!
 //! A daemon whose clock is off by less than a month reports its time. With a larger error, TLS
-//! refuses its connections, and only the probes of other daemons tell it from a dead one.
+//! refuses its connections, and only the probes of other daemons can distinguish it from a dead
+//! daemon.
 
 use super::problems::{DaemonsByAddr, NamedDaemon};
 use super::{DaemonFacts, HealthFacts, Presence, Problem, ProblemKind};
 use ogee_network::net::host_of;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Far more than a report is on its way.
+/// The largest skew that is tolerated. It is far more than the time that a report takes to arrive.
 const CLOCK_SKEW_MAX_MS: u64 = 10_000;
 pub(super) const SET_CLOCK: &str = "on that host: timedatectl set-ntp true";
 
-/// A time in the largest unit of which it has at least two, rounded to the nearest.
+/// Formats a duration in the largest unit that fits at least twice, rounded to a whole number.
 fn roughly(ms: u64) -> String {
     let units = [(86_400_000, "days"), (3_600_000, "h"), (60_000, "min")];
     let rounded = |unit: u64| ms.saturating_add(unit / 2) / unit;
@@ -27,7 +28,7 @@ impl HealthFacts {
     pub(super) fn cut_off_by_clock(&self) -> impl Fn(&DaemonFacts) -> bool {
         let daemons = self.disks.values().map(|disk| &disk.daemon).chain(self.mds.nodes.values());
         let links = daemons.flat_map(|daemon| &daemon.broken_links);
-        // No other daemon probes a chunkserver that shares no copyset, so judge whole hosts.
+        // Judge whole hosts, because no daemon probes a chunkserver that shares no copyset with it.
         let hosts =
             BTreeSet::from_iter(links.filter(|l| l.clocks_differ).map(|l| host_of(&l.addr)));
         move |daemon| daemon.presence == Presence::Silent && hosts.contains(host_of(&daemon.addr))
@@ -39,8 +40,8 @@ impl HealthFacts {
         let is_known =
             |facts: &DaemonFacts| (facts.reports() && facts.is_steady) || is_cut_off(facts);
         let mut known = Vec::from_iter(daemons.values().filter(|daemon| is_known(daemon.facts)));
-        // One daemon stands for each clock, so that a host with many disks cannot outvote the rest.
-        // Prefer a chunkserver, whose name includes its host's.
+        // Let one daemon represent each clock, so that a host with many disks cannot outvote the
+        // others. Prefer a chunkserver, because its name includes the name of its host.
         known.sort_by_key(|it| self.mds.nodes.values().any(|node| node.addr == it.facts.addr));
         let mut by_host: BTreeMap<&str, Vec<&NamedDaemon<'_>>> = BTreeMap::new();
         for daemon in known {
@@ -55,8 +56,9 @@ impl HealthFacts {
             }
         }
         let clocks = Vec::from_iter(by_host.into_values().flatten());
-        // The skews are relative to the MDS leader, whose own clock may be the wrong one. So the
-        // median counts as right, or of two medians the one nearer to the leader's clock.
+        // The skews are relative to the MDS leader, whose own clock may be the wrong one. So take
+        // the median as the correct time. Of two medians, take the one nearer to the leader's
+        // clock.
         let reporting = clocks.iter().filter(|daemon| daemon.facts.reports());
         let mut skews = Vec::from_iter(reporting.map(|daemon| daemon.facts.clock_skew_ms));
         skews.sort_unstable();

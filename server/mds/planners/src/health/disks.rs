@@ -19,22 +19,23 @@ use std::collections::{BTreeMap, BTreeSet};
 const WORN_PERCENT: u32 = 90;
 
 impl DiskFacts {
-    /// Whether it has said why it does not serve.
+    /// Whether the chunkserver has reported a fault, other than a clean stop, that keeps it from
+    /// serving.
     pub fn has_cause(&self) -> bool {
         self.record.fault.is_some() && !self.was_stopped()
     }
 
-    /// Whether its last process ended on request.
+    /// Whether the chunkserver's last process was stopped on request.
     pub fn was_stopped(&self) -> bool {
         self.record.fault_kind() == Some(DiskFaultKind::Stopped)
     }
 
-    /// Whether it hangs, has failed, or is likely to.
+    /// Whether the disk hangs, has failed, or is likely to fail.
     pub fn is_unhealthy(&self) -> bool {
         self.has_cause() || self.record.is_failing() || self.is_flapping
     }
 
-    /// The worst that is known of it, in words.
+    /// Describes the disk's worst known problem.
     pub fn trouble(&self) -> Option<String> {
         let damaged = self.damaged.len();
         let rebuilt = || format!("{damaged} damaged or missing replicas are being rebuilt");
@@ -77,7 +78,7 @@ impl DiskFacts {
         })
     }
 
-    /// How it gets replaced.
+    /// Advice on replacing the disk, with the reason why it has not been drained yet.
     fn replacement(&self, id: u32) -> String {
         let outlook = match self.drain_obstacle {
             _ if self.is_out => "it is out; keep it until status says that it is drained; ".into(),
@@ -103,8 +104,9 @@ impl DiskFacts {
         }
     }
 
-    /// Its worst problem, apart from space and speed. `others` are the other chunkservers of its
-    /// drive, and `is_drained` says that the cluster needs none of them, nor this one.
+    /// The chunkserver's worst problem, apart from space and speed. `others` are the other
+    /// chunkservers of its drive, and `is_drained` says that the cluster no longer needs any
+    /// chunkserver of that drive.
     fn health_problem(&self, id: u32, others: &[u32], is_drained: bool) -> Option<Problem> {
         let location = &self.record.location;
         let mut name = location.name(id, &self.host);
@@ -143,7 +145,8 @@ impl DiskFacts {
                 DiskFaultKind::Missing => {
                     (ProblemKind::DiskMissing, "mount it, and start its chunkserver")
                 }
-                // The messages of the others contain their advice.
+                // For the remaining kinds, the chunkserver's own error message already contains
+                // advice.
                 DiskFaultKind::Damaged => {
                     let next = format!("{}; {replace}", self.log());
                     return problem(ProblemKind::DiskFailed, headline(kind), why, &next);
@@ -166,7 +169,7 @@ impl DiskFacts {
         }
     }
 
-    /// What has taken its space, as a phrase to append.
+    /// Explains what is using the disk's space, as a phrase to append to its name.
     fn space_details(&self) -> String {
         let used = self.file_system;
         let others = format!("other files take {}", ByteLen(used.other_bytes));
@@ -208,8 +211,8 @@ impl HealthFacts {
         }
     }
 
-    /// Whether some pages are unreadable on all replicas that answer, so that any other copy
-    /// counts.
+    /// Whether some pages are unreadable on all replicas that respond, so that any other disk may
+    /// hold their last good copy.
     fn lacks_pages(&self) -> bool {
         !self.unreadable.lost.is_empty() || !self.unreadable.waiting.is_empty()
     }
@@ -280,7 +283,8 @@ impl HealthFacts {
         let is_drained = disks.iter().all(|(id, disk)| {
             disk.is_out && !used.contains(id) && self.reason_to_keep(disk).is_none()
         });
-        // Those that are only out along with another one cannot say why.
+        // Put first the chunkservers that have a problem of their own. The others are out only
+        // because they share the drive, and cannot supply a reason.
         disks.sort_by_key(|(_, disk)| disk.trouble().is_none());
         let mut found: Vec<Problem> = vec![];
         for (id, disk) in disks {
@@ -293,7 +297,8 @@ impl HealthFacts {
         found
     }
 
-    /// The problems of each unhealthy drive. Those of space and speed are joined for each host.
+    /// Reports the problems of each unhealthy drive. Problems of space and speed are combined into
+    /// one per kind and host.
     pub(super) fn check_drives(&self, found: &mut Vec<Problem>) {
         let members = self.copysets.iter().flat_map(|copyset| &copyset.members);
         let used: BTreeSet<ChunkserverId> = members.map(|member| member.chunkserver).collect();
@@ -316,7 +321,8 @@ impl HealthFacts {
                 found.push(ProblemKind::DiskLost.about(id.0, text));
             }
             let mut add = |applies: bool, kind, what, details: &dyn Fn() -> String, next| {
-                // A lack of room may be the reason why a disk is unused.
+                // Report a nearly full disk even if it holds no replica, because the lack of room
+                // may be the reason for that.
                 if applies && (used.contains(id) || kind == ProblemKind::DiskNearlyFull) {
                     let names = by_host.entry((kind, &disk.host, what, next)).or_default();
                     names.push(self.disk_name(*id) + &details());

@@ -5,8 +5,9 @@ use super::{HealthFacts, Problem, ProblemKind};
 use ogee_common::size::ByteLen;
 use ogee_proto::mds::MdsDisk;
 
-/// A file system is low when less than a tenth of it is free, within these bounds. Below the lower
-/// one a node cannot take its ballast, and more than the upper one is plenty on a disk of any size.
+/// A file system is low on space when less than a tenth of it is free. That threshold is clamped to
+/// these bounds: below the minimum a node cannot allocate its ballast, and the maximum is plenty on
+/// a disk of any size.
 const LOW_BYTES_MIN: u64 = 64 << 20;
 const LOW_BYTES_MAX: u64 = 2 << 30;
 const LOW_INODES: u64 = 1000;

@@ -45,8 +45,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A client that has not reported for this long is silent. Together with `IO_STALLED_AFTER` this
-/// is below 15 s, so status is never OK while an IO has waited that long.
+/// A client that has not reported for this long is silent. The sum of this and `IO_STALLED_AFTER`
+/// is below 15 s, so the status is never OK while an IO has been waiting for 15 s.
 pub const CLIENT_SILENT_AFTER: Duration = Duration::from_secs(8);
 
 /// Whether a daemon or client reports to this MDS leader.
@@ -56,7 +56,7 @@ pub enum Presence {
     /// The leader is new, and the first report is not overdue yet.
     #[default]
     Awaited,
-    /// It is dead, or cut off from the MDS.
+    /// The daemon or client is dead, or cut off from the MDS.
     Silent,
 }
 
@@ -67,14 +67,15 @@ pub struct DaemonFacts {
     pub presence: Presence,
     /// The age of its last report.
     pub silent: Duration,
-    /// It has been up for so long that all probes have noticed.
+    /// The daemon has been up long enough for all other daemons' probes to have noticed.
     pub is_steady: bool,
     /// How far its wall clock is ahead of the MDS leader's.
     pub clock_skew_ms: i64,
     pub failing_jobs: Vec<FailingJob>,
     pub broken_links: Vec<BrokenLink>,
     pub lossy_links: Vec<LossyLink>,
-    /// Those whose connections or calls it keeps refusing.
+    /// The identities whose connections or calls the daemon keeps refusing, because they are at
+    /// their limits.
     pub limited_identities: Vec<String>,
     /// Its host may stop at any moment.
     pub in_maintenance: bool,
@@ -85,7 +86,8 @@ impl DaemonFacts {
         self.presence == Presence::Reporting
     }
 
-    /// Whether it has reported since a link to it broke. So the link is at fault, not its death.
+    /// Whether the daemon has reported since `link` to it broke. If so, the daemon is alive and the
+    /// link is at fault.
     fn outlives(&self, link: &BrokenLink) -> bool {
         self.is_steady && self.silent + Duration::from_secs(1) < Duration::from_secs(link.seconds)
     }
@@ -114,22 +116,22 @@ pub struct DiskFacts {
     /// Empty if the disk works.
     pub error: String,
     pub is_out: bool,
-    /// An operator has declared it lost permanently.
+    /// An operator has declared the disk permanently lost.
     pub is_lost: bool,
     pub is_full: bool,
-    /// The space that is left is kept for guests.
+    /// The disk is low on space, and what is left is reserved for guest writes.
     pub is_low: bool,
     pub is_nearly_full: bool,
-    /// How it is slower than its peers.
+    /// If the disk is slower than its peers, a description of how.
     pub slow: Option<String>,
     /// Records that its scrubs found to differ from those of other replicas.
     pub different_records: u64,
-    /// What the MDS remembers of it, also while it is silent.
+    /// What the MDS has stored about the disk, which is available even while the disk is silent.
     pub record: DiskRow,
     pub is_flapping: bool,
     pub is_out_as_failing: bool,
     pub drain_obstacle: Option<DrainObstacle>,
-    /// It has replicas on its disk, if only retired ones.
+    /// The disk still holds replicas, even if only retired ones.
     pub keeps_replicas: bool,
     pub file_system: ogee_proto::mds::FileSystemUse,
     pub damaged: BTreeSet<ReplicaId>,
@@ -139,15 +141,15 @@ pub struct DiskFacts {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplicaFacts {
-    /// It has lately seen a leader with a majority.
+    /// The replica has recently seen a leader with a majority.
     pub has_quorum: bool,
-    /// If it is that leader: the replicas that answer it.
+    /// If this replica is that leader, the replicas that respond to it.
     pub followers: Vec<ReplicaId>,
-    /// It has applied all that its leader had applied this long before its report.
+    /// The replica has applied everything that its leader had applied this long before the report.
     pub lag: Duration,
-    /// How long it has been waiting for the other of two voters.
+    /// In a copyset with two voters, how long this replica has been waiting for the other.
     pub stalled: Duration,
-    /// Its copy from another replica.
+    /// The progress of copying this replica's data from another replica.
     pub copy: ogee_proto::mds::CopyProgress,
 }
 
@@ -160,18 +162,19 @@ pub struct CopysetFacts {
     pub members: Vec<ReplicaRow>,
     /// The members after the move in progress. The group may have switched to them already.
     pub next_members: Option<Vec<ReplicaRow>>,
-    /// As last reported; 0 if unknown.
+    /// The chunkserver that was last reported as the leader; 0 if unknown.
     pub leader: ChunkserverId,
     /// It has had no leader yet, so it holds no data.
     pub is_new: bool,
-    /// It has gone back in time, and refuses clients until it has caught up with the metadata.
+    /// The copyset has lost committed writes, and refuses clients until it has caught up with the
+    /// metadata.
     pub is_being_salvaged: bool,
     pub failover: Option<FailoverRow>,
-    /// Its pool has one replica and no volumes, so nobody is affected when it stops. An empty pool
-    /// with more replicas still counts, because it promises to be ready for volumes after a
-    /// failure.
+    /// The copyset's pool has one replica and no volumes, so nobody is affected when it stops. An
+    /// empty pool with more replicas does count as used, because it is expected to be ready for
+    /// volumes after a failure.
     pub is_unused: bool,
-    /// Its pool has one replica, and an admin has accepted that.
+    /// The copyset's pool has one replica, and an admin has accepted that risk.
     pub is_risk_accepted: bool,
 }
 
@@ -205,7 +208,7 @@ pub struct MdsFacts {
 }
 
 impl MdsFacts {
-    /// How many more voters may fail, so that a majority still reaches each other.
+    /// How many more voters may fail before no majority of voters can reach each other.
     pub fn may_fail(&self) -> usize {
         let is_cut = |from: &DaemonFacts, to: &DaemonFacts| {
             from.broken_links.iter().any(|link| link.addr == to.addr && to.outlives(link))
@@ -214,7 +217,8 @@ impl MdsFacts {
             let nodes = voters.iter().filter_map(|id| self.nodes.get(id));
             let mut linked: Vec<_> =
                 nodes.filter(|node| node.presence != Presence::Silent).collect();
-            // Leave out the worst connected, until the rest all reach each other.
+            // Repeatedly drop the node with the most broken links, until the rest can all reach
+            // each other.
             loop {
                 let cuts = |at: &usize| {
                     let node = linked[*at];
@@ -234,7 +238,8 @@ impl MdsFacts {
 pub struct ClientFacts {
     pub description: String,
     pub presence: Presence,
-    /// It has missed no report within [`OBSERVATION`], so what it says about its links is fresh.
+    /// The client has missed no report within [`OBSERVATION`], so its reports about links are
+    /// current.
     pub is_steady: bool,
     /// The volumes that it has attached for writing.
     pub volumes: Vec<u64>,
@@ -243,12 +248,12 @@ pub struct ClientFacts {
     pub refused: Vec<u64>,
     pub broken_links: Vec<BrokenLink>,
     pub lossy_links: Vec<LossyLink>,
-    /// Those of [`HealthFacts::to_probe`] that answer it.
+    /// The addresses in [`HealthFacts::to_probe`] that respond to this client.
     pub reached: Vec<String>,
 }
 
 impl ClientFacts {
-    /// Its trouble, in words that follow "hosts".
+    /// The client's problems, as phrases that complete a sentence which begins with "hosts".
     fn claims(&self) -> impl Iterator<Item = &'static str> {
         let all = [
             (!self.waiting.is_empty(), "say that IO waits"),
@@ -260,7 +265,7 @@ impl ClientFacts {
         all.into_iter().filter_map(|(is_so, claim)| is_so.then_some(claim))
     }
 
-    /// The volumes that it writes, if it has any trouble.
+    /// The volumes that the client has attached for writing, if it has any problem.
     pub fn troubled_volumes(&self) -> impl Iterator<Item = u64> {
         self.claims().take(1).flat_map(|_| self.volumes.iter().copied())
     }
@@ -271,21 +276,21 @@ impl ClientFacts {
 pub struct MirrorFacts {
     pub peer: String,
     pub late: Vec<String>,
-    /// Why one of them is late.
+    /// Why one of the late mirrors is late.
     pub cause: Option<String>,
     pub conflicts: Vec<String>,
-    /// A verification has found that their content differs between the sites.
+    /// Volumes whose content differs between the sites, according to a verification.
     pub differing: Vec<String>,
-    /// They have no mirror, although other disks of their VMs have one.
+    /// Volumes that have no mirror, although other disks of their VMs have one.
     pub unmirrored: Vec<String>,
 }
 
-/// Empty in a cluster without policies.
+/// The health of policies. Empty in a cluster without any.
 #[derive(Debug, Clone, Default)]
 pub struct BackupFacts {
     /// The names of the policies that fail or are late.
     pub failing_policies: Vec<String>,
-    /// Why one of them does, unless all are tenants' policies.
+    /// Why one of those policies is failing or late. Tenants' own policies are not considered.
     pub cause: Option<String>,
     /// The paths of the volumes that have no policy, or only paused ones.
     pub uncovered_volumes: Vec<String>,
@@ -300,33 +305,34 @@ pub struct HealthFacts {
     pub pools_without_copysets: Vec<String>,
     pub mds: MdsFacts,
     pub clients: Vec<ClientFacts>,
-    /// The clients with a tenant's certificate, by tenant. They may lie, so they decide nothing.
+    /// The clients with a tenant's certificate, by tenant. They are untrusted, so their reports are
+    /// shown but do not affect any decision.
     pub tenant_clients: BTreeMap<String, Vec<ClientFacts>>,
     /// Volumes with chunks in a copyset that has no replica left.
     pub volumes_with_losses: Vec<u64>,
-    /// The paths of those, and of the volumes that wait or have a silent client.
+    /// The paths of `volumes_with_losses`, and of the volumes with waiting IO or a silent client.
     pub paths: BTreeMap<u64, String>,
     /// A chunkserver that has seen newer metadata.
     pub outdated_by: Option<ChunkserverId>,
     pub orphans: usize,
     pub unreadable: UnreadableData,
-    /// Of the snapclone instances that have something to complain about.
+    /// The reports of the snapclone instances that have failing jobs or have found damaged backups.
     pub service_reports: Vec<JobsReport>,
     pub backups: Arc<BackupFacts>,
     pub mirrors: Arc<Vec<MirrorFacts>>,
-    /// Of NVMe exports and gateways.
+    /// The problems of NVMe exports and gateways.
     pub nvme: Vec<Problem>,
-    /// Of VMs that are restarted automatically.
+    /// The problems of VMs that are restarted automatically.
     pub vms: Vec<Problem>,
-    /// Of notification targets.
+    /// The problems of notification targets.
     pub failing_targets: Vec<Problem>,
-    /// Running principals that have long failed to renew, and the time that they have left.
+    /// Running principals whose certificate renewal is long overdue, with the time until expiry.
     pub certificates_overdue: Vec<(String, Duration)>,
     /// During an upgrade: how many daemons still run the old version.
     pub daemons_to_upgrade: Option<usize>,
     /// The hosts in maintenance, and the time that they have left.
     pub maintenance: BTreeMap<String, Duration>,
-    /// Those among them that wait for a shutdown of the cluster, or have not started since.
+    /// The hosts in maintenance that are waiting for a cluster shutdown, or have not started since.
     pub shutting_down: BTreeSet<String>,
 }
 

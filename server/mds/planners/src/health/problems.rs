@@ -16,9 +16,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-/// More problems of one kind, or more names in one text, are only counted.
+/// The maximum number of problems of one kind, and of names in one text. Further ones are only
+/// counted.
 const SHOWN_MAX: usize = 8;
-/// The subject of the problem that counts them.
+/// The subject of the problem that summarizes those beyond `SHOWN_MAX`.
 pub const SUMMARY_SUBJECT: &str = "others";
 
 impl From<Problem> for RecordedProblem {
@@ -129,10 +130,10 @@ kinds! {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Problem {
     pub kind: ProblemKind,
-    /// Tells problems of one kind apart: a host, a client, a pool. May be empty.
+    /// Distinguishes problems of one kind: for example a host, a client or a pool. May be empty.
     pub subject: String,
     pub text: String,
-    /// The volumes that it hits, unless the states of their copysets show that.
+    /// The affected volumes, unless the states of their copysets already show that.
     pub volumes: Vec<u64>,
     pub unreadable: Vec<Unreadable>,
 }
@@ -177,7 +178,8 @@ impl HealthFacts {
         let mut found = vec![];
         self.heeded_clients().iter().for_each(|client| self.check_client(client, &mut found));
         match self.outdated_by {
-            // Its rows list the wrong replicas, and it takes no heartbeats.
+            // With outdated metadata, the rows may list the wrong replicas and heartbeats are
+            // ignored, so the other checks would be misleading.
             Some(ChunkserverId(witness)) => {
                 found.retain(|problem| problem.kind == ProblemKind::IoWaits);
                 let text = format!(
@@ -222,7 +224,8 @@ impl HealthFacts {
             .map(|(id, disk)| NamedDaemon { name: self.disk_name(*id), facts: &disk.daemon });
         let nodes = self.mds.nodes.iter();
         let nodes = nodes.map(|(id, facts)| NamedDaemon { name: format!("MDS node {id}"), facts });
-        // A replacement has a higher id, and so wins the address.
+        // If two disks have the same address, the replacement has the higher id, and so overwrites
+        // the old disk's entry.
         disks.chain(nodes).map(|daemon| (&daemon.facts.addr[..], daemon)).collect()
     }
 
@@ -231,7 +234,8 @@ impl HealthFacts {
         listed(volumes.iter().map(path))
     }
 
-    /// The operand of a command that takes one volume: its path, if there is no choice.
+    /// The volume argument for a suggested command: the path if there is exactly one volume, and
+    /// otherwise a placeholder.
     fn volume_operand(&self, volumes: &[u64]) -> &str {
         match volumes {
             [only] => self.paths.get(only).map_or("VOLUME", String::as_str),
@@ -239,7 +243,8 @@ impl HealthFacts {
         }
     }
 
-    /// One problem for each tenant. It repeats no name that the tenant's clients have sent.
+    /// Reports one problem for each tenant. The text includes no name that the tenant's clients
+    /// have sent, because those are untrusted.
     fn check_tenant_clients(&self, found: &mut Vec<Problem>) {
         for (tenant, clients) in &self.tenant_clients {
             let claims = BTreeSet::from_iter(clients.iter().flat_map(ClientFacts::claims));
@@ -308,7 +313,8 @@ impl HealthFacts {
                 by_host.entry(&disk.host).or_default().push(self.disk_name(*id) + how);
             }
             for (number, (host, names)) in by_host.into_iter().enumerate() {
-                // A clue takes a pass over all copysets.
+                // Look for a clue only for the hosts that are shown, because that scans all
+                // copysets.
                 let clue = match kind {
                     ProblemKind::ChunkserverSilent if number < SHOWN_MAX && next != SET_CLOCK => {
                         self.clue_to_silence(host)
@@ -338,7 +344,7 @@ impl HealthFacts {
 
     fn check_copysets(&self, health: &[CopysetHealth], found: &mut Vec<Problem>) {
         let mut check = |kind: ProblemKind, what: &str, test: fn(&CopysetHealth) -> bool| {
-            // A single copy has a problem of its own.
+            // A copyset that depends on a single copy is reported as a separate problem.
             let all = self.copysets.iter().zip(health);
             let all = all.filter(|(c, h)| !(c.is_unused && h.state == CopysetState::Stopped));
             let count =
@@ -419,7 +425,8 @@ impl HealthFacts {
         }
     }
 
-    /// Finds what one failure would stop even while every replica works.
+    /// Finds the pools and copysets that a single failure would stop, even though every replica
+    /// works now.
     fn check_placement(&self, found: &mut Vec<Problem>) {
         let mut thin_pools = BTreeSet::new();
         let mut domains: BTreeMap<String, usize> = BTreeMap::new();
@@ -470,7 +477,8 @@ impl HealthFacts {
         }
     }
 
-    /// A failure domain with several members, without which the copyset has no majority.
+    /// A failure domain that holds several members of the copyset, and without which the copyset
+    /// has no majority.
     fn vital_domain(
         &self,
         copyset: &CopysetFacts,
@@ -538,7 +546,8 @@ impl HealthFacts {
         };
         let what = "not reached the new MDS leader yet";
         check(ProblemKind::ReportsAwaited, self.awaited(), "report has", "reports have", what);
-        // A tenant's mistake must not put the cluster at risk.
+        // Report tenants' own policies separately, so that a tenant's mistake does not make the
+        // cluster's health "at risk".
         let (of_tenants, own): (Vec<_>, Vec<_>) =
             self.backups.failing_policies.iter().partition(|name| name.contains('/'));
         let cause = self.backups.cause.as_ref().map_or(String::new(), |why| format!("; {why}"));
@@ -639,7 +648,7 @@ fn job_problem(daemon: &str, job: &FailingJob) -> Problem {
     ProblemKind::JobFailing.about(&subject, format!("{subject} {what} ({advice})"))
 }
 
-/// Sorts the problems, and folds the tail of each kind into one.
+/// Sorts the problems. Those of each kind beyond `SHOWN_MAX` are merged into one summary.
 fn shortened(mut found: Vec<Problem>) -> Vec<Problem> {
     found.sort_by_key(|problem| (Reverse(problem.kind.severity()), problem.kind));
     let mut shown = vec![];

@@ -1,8 +1,9 @@
-//! Finds the volumes and snapshots that read the bad pages which chunkservers report, and words the
-//! problems. See `docs/internals/bad-pages.md`.
+//! Finds the volumes and snapshots that contain the bad pages which chunkservers report, and
+//! describes the resulting problems. See `docs/internals/bad-pages.md`.
 //!
-//! Invariants: only the descendants of a layer with bad pages are visited. Readers that see the
-//! same versions share one calculation, so a thousand clones cost little more than one.
+//! Invariants: only the descendants of a layer with bad pages are visited. Volumes and snapshots
+//! that see the same chunk versions share one calculation, so a thousand clones cost little more
+//! than one.
 
 use super::problems::listed;
 use ogee_common::id::{LayerId, VolumeId};
@@ -18,23 +19,24 @@ use ogee_mds_machine::volumes::rows::VolumeRow;
 use ogee_proto::mds::{self, BadRow, Unreadable, VolumeRange};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Reported rows that count for one layer, and ranges that are listed for one reader.
+/// The maximum number of reported rows that are considered for one layer, and of ranges that are
+/// listed for one volume or snapshot.
 const ROWS_PER_LAYER_MAX: usize = 768;
 const RANGES_MAX: usize = 32;
 
 /// The volumes and snapshots with unreadable ranges. Volumes come first.
 #[derive(Debug, Clone, Default)]
 pub struct UnreadableData {
-    /// No replica has the pages.
+    /// Ranges for which no replica has the pages.
     pub lost: Vec<Unreadable>,
-    /// A replica that is away or behind may have them.
+    /// Ranges whose pages may exist on a replica that is down or behind.
     pub waiting: Vec<Unreadable>,
-    /// Only a client knows of the damage.
+    /// Ranges whose damage only a client has reported.
     pub at_clients: Vec<Unreadable>,
 }
 
 impl UnreadableData {
-    /// Finds the readers of what chunkservers report.
+    /// Finds the volumes and snapshots that contain the reported bad pages.
     pub fn of(tx: &Tx<'_>, rows: &[BadRow]) -> Step<Self> {
         Ok(Self {
             lost: BadPages::new(rows, |row| &row.lost).hits(tx)?,
@@ -55,10 +57,10 @@ struct Reader {
     at: ParentRef,
 }
 
-/// One kind of bad pages.
+/// The bad pages of one kind: lost, or waiting for a repair.
 struct BadPages<'a> {
     by_layer: BTreeMap<u64, Vec<&'a BadRow>>,
-    /// The layer and seq of each version with bad pages or above them.
+    /// The layer and seq of each chunk version that has bad pages, or that overwrites some.
     versions: BTreeSet<(u64, u64)>,
     pages_of: fn(&BadRow) -> &[u8],
 }
@@ -127,7 +129,7 @@ impl<'a> BadPages<'a> {
     }
 }
 
-/// A set of pages from the wire.
+/// Decodes a bitmap of pages from its wire format.
 fn words(pages: &[u8]) -> [u64; PAGES_PER_ROW as usize / 64] {
     std::array::from_fn(|i| pages.as_chunks().0.get(i).copied().map_or(0, u64::from_le_bytes))
 }
@@ -142,7 +144,7 @@ fn with_descendants(tx: &Tx<'_>, mut todo: Vec<LayerId>) -> Step<BTreeSet<LayerI
     Ok(found)
 }
 
-/// What is in the trash has no readers, until it is recovered.
+/// The volume and the visible snapshots of a layer. Items in the trash are left out.
 fn readers(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<Vec<Reader>> {
     let volume = layer.volume;
     let Some(row) = tx.get::<VolumeRow>(&volume)? else { return Ok(vec![]) };
@@ -161,7 +163,8 @@ fn readers(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<Vec<Reader>> {
     Ok(readers)
 }
 
-/// Joins ranges that touch, adds them up, and keeps the first. The caller says whose they are.
+/// Merges adjacent ranges, sums their lengths, and keeps the first `RANGES_MAX`. The caller fills
+/// in the volume.
 pub fn unreadable(mut ranges: Vec<VolumeRange>) -> Unreadable {
     ranges.retain(|range| range.length > 0 && range.offset.checked_add(range.length).is_some());
     ranges.sort_by_key(|range| range.offset);
@@ -180,8 +183,8 @@ pub fn unreadable(mut ranges: Vec<VolumeRange>) -> Unreadable {
     }
 }
 
-/// The text of a problem with unreadable ranges; `None` without any. It names only these `hits`, so
-/// that it can be made again for a tenant.
+/// The text of a problem with unreadable ranges, or `None` if there are none. It depends only on
+/// `hits`, so that it can be generated again with only one tenant's volumes.
 pub fn describe_unreadable(kind: mds::ProblemKind, hits: &[Unreadable]) -> Option<String> {
     let place = match hits {
         [] => return None,
