@@ -30,7 +30,7 @@ pub(crate) struct Acceptor {
     pub(crate) nodes: Arc<RosterStore>,
     /// Handles Raft connections. `None` until the node is a member.
     pub(crate) raft: Option<Arc<RaftProcess>>,
-    /// `None` until then too.
+    /// The metadata rows. Also `None` until the node is a member.
     pub(crate) rows: Option<Arc<SharedRows>>,
     pub(crate) network: Network,
 }
@@ -79,8 +79,8 @@ impl Acceptor {
         }
     }
 
-    /// Whether `addr` is a chunkserver of a pool with two replicas. A client that cannot reach it
-    /// has no third replica to relay for it.
+    /// Whether `addr` is a chunkserver of a pool with two replicas. The MDS relays to such a
+    /// chunkserver, because a client that cannot reach it has no third replica to use as a relay.
     fn is_arbiter_of(&self, addr: &str) -> bool {
         let Some(rows) = &self.rows else { return false };
         let Ok(addresses) = rows.addresses() else { return false };

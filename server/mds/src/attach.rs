@@ -31,7 +31,8 @@ use std::sync::Arc;
 
 /// Maximum attempts for an attach that races with other attaches.
 const ATTEMPTS: usize = 4;
-/// For the keep-alives of a client that knows no copyset yet.
+/// How many chunkserver addresses a grant includes, so that a client which knows no copyset yet can
+/// send keep-alives.
 const CHUNKSERVERS_PER_GRANT: usize = 6;
 
 /// Returns a refusal if the grant needs a backup and the client cannot read backups.
@@ -106,8 +107,9 @@ impl Attaches {
             applicant(r.client, &r.description, r.holder, r.owner.as_ref(), r.migrations)?;
         let applicant = Applicant { data_key: r.data_key, ..applicant };
         let _pending = self.clients.begin_attach(applicant.holder);
-        // Copies of a request share one epoch, or a late one would fence the client. But an attach
-        // that has ended must not get a ticket.
+        // A duplicate of a request gets the same epoch as the original, because otherwise a late
+        // duplicate would fence the client. But if that attach has ended, it must not get a ticket,
+        // so treat the request as new.
         if let Some(CommandOutcome::Attached(grant)) = self.core.answered(id)? {
             if self.core.read(|tx| attach::current(tx, grant.volume.id, grant.epoch)).is_ok() {
                 self.clients.attached(grant.volume.id, grant.epoch);
@@ -125,7 +127,8 @@ impl Attaches {
                 Ok(CommandOutcome::Attached(grant)) => {
                     self.clients.attached(grant.volume.id, grant.epoch);
                     let Some(refusal) = unreadable(&grant, r.reads_backups) else {
-                        // A migration's source has waited already.
+                        // The destination of a migration need not wait, because the source has
+                        // already done so.
                         if !r.take_over {
                             self.wait_for_former_pool(grant.layer).await?;
                         }
@@ -151,7 +154,8 @@ impl Attaches {
         }
     }
 
-    /// Readers that stayed behind in a pool move would miss the writes of a new client. The wait is
+    /// Waits until the volume's old head in its former pool is sealed. Until then, readers that
+    /// still use that pool after a pool move would miss the new client's writes. The wait is
     /// bounded, because that pool may be switched off.
     async fn wait_for_former_pool(&self, head: LayerId) -> Result<()> {
         let sealed = |tx: &Tx<'_>| Ok((!layers::is_read_in_former_pool(tx, head)?).then_some(()));
@@ -174,10 +178,12 @@ impl Attaches {
             self.core.read(|tx| mirrors::require_running_sync(tx, volume, applicant.holder))?;
         }
         self.core.read(|tx| mirrors::require_writable(tx, volume, Some(applicant.holder)))?;
-        // A client's first request names no key. That must not cost an entry of the log.
+        // Check the key before proposing the command. A client's first request names no key, and
+        // its refusal should not cost a log entry.
         self.core.read(|tx| encryption::require(tx, volume, r.data_key))?;
-        // The holder uses a grant that this request does not know, so it may be a late copy. A new
-        // epoch would fence the guest. A daemon that has restarted retries until the stream ends.
+        // The holder is connected with a newer epoch than this request knows, so the request may be
+        // a delayed duplicate, and a new epoch would fence the guest. A daemon that has really
+        // restarted retries until its old stream has ended.
         if let Some(own) = row.attach_of(applicant.holder)
             && r.holder != 0
             && r.last_epoch < own.epoch.0
@@ -204,7 +210,8 @@ impl Attaches {
         let owner = applicant.owner.as_ref();
         owners::admit(volume, &row, owner)?;
         let cancels = self.takeovers.may_cancel(&row, r.steal);
-        // A tool does not outwait the destination of an owner.
+        // A tool may not cancel the migration of a volume that has an owner, even if the
+        // destination is gone, unless it steals the volume.
         if cancels.is_none() || (row.owner.is_some() && owner.is_none() && !r.steal) {
             attach::refuse_during_migration(&row)?;
         }
@@ -232,8 +239,8 @@ impl Attaches {
         }
     }
 
-    /// A few chunkservers of a pool that are up, if any are. Their ids lie far apart, so their
-    /// hosts differ.
+    /// A few chunkservers of a pool, only those that are up if any are. They are chosen with widely
+    /// spaced ids, so that they are likely to be on different hosts.
     pub(crate) fn some_chunkservers(&self, pool: &str) -> Result<Vec<mds::ChunkserverAddr>> {
         let addresses = self.core.shared.addresses()?;
         let all = addresses.by_pool.get(pool).map_or(&[][..], |peers| &peers.list);
@@ -253,7 +260,8 @@ impl Attaches {
         let lost_chunkservers = self.core.lost_chunkservers()?;
         let mut salvaged_at = vec![];
         for layer in grant.ancestry.iter().map(|(layer, _)| *layer).chain([grant.layer]) {
-            // A parent may be gone by now. What is unknown must not be compared with.
+            // A parent may have been deleted by now. Report it as salvaged at every seq, so that
+            // the client uses none of its snapshots as the base of a comparison.
             let seq = self.core.row::<LayerRow>(&layer)?.map_or(u64::MAX, |row| row.salvaged_at.0);
             salvaged_at.extend((seq > 0).then_some(mds::Ancestor { layer: layer.0, seq }));
         }
@@ -373,7 +381,8 @@ impl Attaches {
         if is_pending { Ok(mds::Empty {}) } else { Err(CallError::NoSuchQuiesce) }
     }
 
-    /// For clients that cannot read backups: fails with `InvalidArgument` if the layer needs one.
+    /// For clients that cannot read backups: fails with `InvalidArgument` if the layer depends on a
+    /// backup.
     pub(crate) fn check_reads_backups(&self, layer: LayerId) -> Result<()> {
         let Some(parent) = self.volumes.backup_below(layer)? else { return Ok(()) };
         Err(CommandRefusal::NeedsBackup { repository: parent.repository }.into())

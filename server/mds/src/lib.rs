@@ -6,9 +6,10 @@
 //! The rows and the commands that change them are in [`ogee_mds_machine`]. The leader's decisions
 //! are pure functions in [`ogee_mds_planners`]. This crate is the service around both.
 //!
-//! The service is made of *subjects*, such as the trash or the pools. A subject is a struct with
-//! all its methods in one file. Its fields name what it uses, and only that file can look into its
-//! `memory`. No module uses one from a higher row:
+//! The service is made of components called *subjects*, such as the trash or the pools. A subject
+//! is a struct with all its methods in one file. Its fields are the other subjects that it uses,
+//! and only that file can access its `memory`. No module uses a module from a higher row of this
+//! table:
 //!
 //! | module | what |
 //! | --- | --- |

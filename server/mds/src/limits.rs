@@ -4,8 +4,8 @@
 use ogee_common::limits::{API_PAGE_DEFAULT, API_PAGE_MAX, SERVICE_TASK_TEXT_BYTES_MAX};
 use std::time::Duration;
 
-/// Service tasks of one page of a listing: three texts each, so that an answer stays below gRPC's 4
-/// MiB.
+/// The maximum number of service tasks in one page of a listing. Each has up to three texts, and
+/// the reply must stay below gRPC's limit of 4 MiB.
 pub(crate) const SERVICE_TASKS_LISTED_MAX: usize = 256;
 /// Another worker may take a service task whose owner was silent for this long. Workers poll every
 /// second, so the task resumes within 10 s.

@@ -25,7 +25,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Each raises an alert, and an outage hits thousands.
+/// The maximum number of overdue volumes that get a metric of their own. Each raises an alert, and
+/// an outage can affect thousands.
 const OVERDUE_MAX: usize = 10;
 
 pub(crate) struct Metrics {
@@ -98,12 +99,14 @@ impl MetricSource for Metrics {
         if is_leader { self.cluster(page) } else { Ok(()) }
     }
 
-    /// Followers answer too, so that the list does not depend on an election.
+    /// The list of scrape targets for Prometheus. Followers serve it too, so that it does not
+    /// depend on an election.
     fn targets(&self) -> Option<String> {
         let core = &self.subjects.core;
         let usual_port = usual_address(core.nodes.own.addr)?.port();
         if self.fixed_addr.is_some_and(|addr| addr.port() != usual_port) {
-            // Somebody has chosen other ports, so the list would be wrong.
+            // The operator has configured other ports, so a list with the default ports would be
+            // wrong.
             return None;
         }
         let disks = core.rows::<ChunkserverRow>().ok()?.into_iter().map(|(_, row)| row.addr);

@@ -31,7 +31,8 @@ use std::time::Duration;
 const WORKER_SILENCE_MAX: Duration = Duration::from_secs(15);
 /// The longest setting, secret or reported error, in bytes.
 const TEXT_BYTES_MAX: usize = 1024;
-/// The certificates are in every reply to a snapclone's report.
+/// The maximum size of a repository's CA certificates, which are part of every reply to a
+/// snapclone's report.
 const CA_BYTES_MAX: usize = 32 << 10;
 
 type Reports = BTreeMap<u64, (mds::RepositoriesReport, Instant)>;
@@ -121,7 +122,8 @@ impl Repositories {
     }
 
     /// The repositories whose tasks a snapclone must leave to others, because another snapclone can
-    /// open them and this one cannot. If none can, any takes the task, so that it shows the error.
+    /// open them and this one cannot. If none can open a repository, any snapclone takes its tasks,
+    /// so that they show the error.
     pub(crate) fn better_elsewhere(&self, owner: u64) -> BTreeSet<String> {
         let reports = self.reports();
         let usable = |(report, _): &(mds::RepositoriesReport, Instant)| {
@@ -163,7 +165,8 @@ impl Repositories {
         let revision = access.revision;
         let (spec, secrets) = checked(access)?;
         self.core.lead().await?;
-        // Otherwise the request is a repetition, or the state machine refuses it.
+        // Skip the check if the revision differs. The request is then either a retry that has
+        // already taken effect, or the state machine will refuse it.
         let is_current = |old: &RepositoryRow| old.revision == revision && old.spec.id == spec.id;
         let old = self.core.row::<RepositoryRow>(&spec.name)?.filter(is_current);
         if let Some(old) = old.filter(|_| !r.confirm) {

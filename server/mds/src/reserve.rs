@@ -1,10 +1,10 @@
 //! Keeps a node running after other programs have filled its file system, and measures that file
 //! system for `ogee status` and the metrics.
 //!
-//! Space that a node gives back is soon taken by the program that filled the disk. So a node first
-//! uses what it already has: the rows continue in memory ([`OverflowStore`]), and the log, whose
-//! segments are preallocated, keeps every change durable. Only when the log is about to run out
-//! does the node release its [`Ballast`]. See `docs/internals/full-disks.md`.
+//! Any space that a node frees is soon taken by the program that filled the disk. So a node first
+//! uses what it already has: changed rows are kept in memory ([`OverflowStore`]), and the log,
+//! whose segments are preallocated, keeps every change durable. The node releases its [`Ballast`]
+//! only when the log is about to run out of room. See `docs/internals/full-disks.md`.
 
 use crate::nodes::roster_store::RosterStore;
 use ogee_common::limits::METADATA_ROOM_BYTES;
@@ -21,7 +21,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The ballast is released when the log has less room than this. It refuses large entries at 4 MiB.
 const LOG_ROOM_BYTES_MIN: u64 = 6 << 20;
 
-/// What a node has in hand against a full file system.
+/// The resources with which a node survives a full file system.
 pub(crate) struct Reserve {
     pub(crate) store: Arc<OverflowStore>,
     pub(crate) wal: Wal,
@@ -39,7 +39,8 @@ impl Reserve {
             let Ok((adjusted, measured, returned)) = work.await else { return };
             self = returned;
             let measured = measured.map(|disk| *nodes.disk.lock() = Some(disk));
-            // A full disk is a problem of its own.
+            // Do not report a full disk as a failing job, because it is reported as a separate
+            // problem.
             let is_full = |error: &DiskError| error.kind() == DiskErrorKind::NoSpace;
             let adjusted =
                 adjusted.or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) });
@@ -59,7 +60,8 @@ impl Reserve {
         }
     }
 
-    /// Whether writes fail for lack of space. Under a quota, the file system still shows room.
+    /// Whether writes are failing for lack of space. The free space alone does not show this,
+    /// because a disk quota may be exhausted.
     fn is_refused(&self) -> bool {
         self.store.is_overflowing() || self.wal.pressure().no_space
     }

@@ -166,7 +166,8 @@ fn require_stores(dir: &DataDir) -> Result<(), MdsError> {
     Wal::require(dir, "wal").map_err(MdsError::at(Stage::Log))
 }
 
-/// Fails once a store is deleted. Writes to its open files would succeed, and be lost.
+/// Fails as soon as the metadata store or the log has been deleted. Otherwise writes to their open
+/// files would keep succeeding, and be lost.
 async fn watch_stores(dir: &DataDir) -> Result<(), MdsError> {
     loop {
         tokio::time::sleep(DIRECTORY_POLL_INTERVAL).await;
@@ -405,8 +406,9 @@ async fn checkpoints(
         let applied = group.applied_index();
         // A log that cannot grow must reuse its old segments.
         let log_bytes_max = if raft.wal().pressure().no_space { 0 } else { LOG_BYTES_MAX };
-        // Each start begins a new segment. So a node that restarts often would fill its disk before
-        // time or entries call for a checkpoint.
+        // Also make a checkpoint when the log is too long. Each start begins a new segment, so a
+        // node that restarts often could fill its disk before the time or the number of entries
+        // triggers one.
         let is_log_too_long = !raft.trim_log(log_bytes_max).await.is_empty();
         let due = is_log_too_long
             || applied - done.min(applied) >= CHECKPOINT_ENTRIES

@@ -37,18 +37,20 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A principal runs if one of its processes has reported within this time.
+/// A principal counts as running if one of its processes has reported within this time.
 const RUNNING_WITHIN: Duration = Duration::from_secs(10);
 /// How long a withdrawal waits for the chunkservers. Each needs two heartbeats to confirm it.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 const CONFIRM_POLL: Duration = Duration::from_millis(50);
-/// Processes with open volumes under one name. A host may run one for each volume.
+/// The maximum number of processes with open volumes under one name. A host may run one process for
+/// each volume.
 const CLIENTS_PER_NAME_MAX: usize = 512;
 /// Hosts that one call adds to a group or removes from it. This bounds the command's size.
 const HOSTS_PER_CALL_MAX: usize = 512;
-/// Nodes of one CSI controller whose certificates have not expired. Each costs rows.
+/// The maximum number of nodes with unexpired certificates that one CSI controller may enroll,
+/// because each node adds rows.
 const NODES_PER_CONTROLLER_MAX: usize = 10_000;
-/// An uncompressed point of P-256.
+/// The size of a public key, which is an uncompressed P-256 point.
 const PUBLIC_KEY_BYTES: usize = 65;
 
 /// What running processes have told this node.
@@ -74,7 +76,7 @@ fn tenant_message(tx: &Tx<'_>, name: String, row: &TenantRow) -> Step<mds::Tenan
     })
 }
 
-/// A group whose hosts an admin chooses.
+/// Validates the name of a host group that an admin manages, which excludes the built-in `all`.
 fn group_name(text: &str) -> Result<String> {
     let why = "`all` is built in, and has every host that has joined; choose another name";
     names::require(text != ALL, "group", why)?;
@@ -116,9 +118,11 @@ impl Members {
             match self.core.read(|tx| withdrawals::all(tx, known)) {
                 Ok(Some(news)) => {
                     let names = news.list.into_iter().filter(|w| w.revoked).map(|w| w.name);
-                    // They hold even if they cannot be stored, and later ones must not wait.
+                    // Advance even if storing the revocations fails. They take effect in memory
+                    // anyway, and later ones must not be held up.
                     known = news.through;
-                    // The rows have them for the next start.
+                    // A failure to store them is harmless, because the next start reads them from
+                    // the rows.
                     if let Err(error) = step.end(self.core.network().revoke(names.collect()).await)
                     {
                         tracing::warn!(target: "controlpath", %error, "store revoked names");
@@ -130,7 +134,8 @@ impl Members {
         }
     }
 
-    /// Records the names that this host knows as revoked. A recovery may have lost their rows.
+    /// Records in the metadata the names that this host knows to be revoked, because a metadata
+    /// recovery may have lost their rows.
     pub(crate) async fn restore_revocations(&self) -> Result<()> {
         let mut result = Ok(());
         for name in
@@ -144,7 +149,8 @@ impl Members {
         result
     }
 
-    /// A storage host may join while the metadata is outdated: the recovery may need its disks.
+    /// Checks that this node leads and may admit `who`. A storage host may join even while the
+    /// metadata is outdated, because the recovery may need its disks.
     async fn lead_to_admit(&self, who: &Principal) -> Result<()> {
         match who.role {
             Role::Storage => self.core.lead_even_if_outdated().await,
@@ -152,8 +158,9 @@ impl Members {
         }
     }
 
-    /// A controller can pose as every node below its name. So no other host may have such a name,
-    /// and no other tenant a controller of the same name.
+    /// Protects the names of CSI controllers. A controller can impersonate every node whose name
+    /// derives from its own, so no other host may have such a name, and no other tenant may have a
+    /// controller of the same name.
     fn check_reserved_name(&self, who: &Principal) -> Result<()> {
         if !who.name.starts_with(CSI_PREFIX) {
             return Ok(());
@@ -173,7 +180,8 @@ impl Members {
             "name",
             "ogee setup uses it; choose another",
         )?;
-        // Otherwise a captured service could obtain the authority's key, or an admin's rights.
+        // A token cannot invite a trusted role. Otherwise a compromised service could obtain the
+        // certificate authority's key, or an admin's rights.
         let caller = Caller::current();
         if who.role.is_trusted() && caller.on_behalf_of.is_some() {
             let why = "may invite this role only with its own certificate: ogee access invite";
@@ -237,7 +245,8 @@ impl Members {
         names::require(r.public_key.len() == PUBLIC_KEY_BYTES, "public key", "a point of P-256")?;
         let own = self.core.network().certificate().ok_or(CallError::NoTls)?;
         let invitation = Caller::current().peer.certificate.clone().ok_or(CallError::NoTls)?;
-        // The connection may have outlasted it.
+        // Check the expiry again, because the invitation may have expired since the connection was
+        // opened.
         let (Holder::Invited(who), false) = (&invitation.holder, invitation.life.left().is_zero())
         else {
             let why = "has expired; create a new one: ogee access invite ROLE";
@@ -259,7 +268,8 @@ impl Members {
             public_key: r.public_key.to_vec(),
         });
         self.change_access(None, command).await?;
-        // A controller reads its certificate from a Secret, where it cannot store a renewed one.
+        // A CSI controller gets a long-lived certificate, because it reads it from a Kubernetes
+        // Secret and cannot store a renewed one.
         let life = if who.enrolls_nodes() { AUTHORITY_LIFE } else { own.life.length() };
         let new = Certificate::new(Holder::Member(who.clone()), &r.public_key, life);
         let authority_key = (who.role == Role::Storage).then_some(self.core.authority()?.key_pem());
@@ -293,7 +303,8 @@ impl Members {
     }
 
     async fn issue(&self, new: &Certificate) -> Result<mds::Issued> {
-        // Storage hosts name themselves, and renew without the MDS.
+        // Storage hosts get no member row, because they choose their own names and renew their
+        // certificates without the MDS.
         if let Holder::Member(who) = &new.holder
             && who.role != Role::Storage
         {
@@ -310,7 +321,8 @@ impl Members {
         })
     }
 
-    /// Everybody who has joined or runs, with the certificate's life and whether it runs.
+    /// All principals that have joined or are running, each with its certificate's validity and
+    /// whether it is running.
     fn members(&self) -> Result<BTreeMap<Principal, (CertificateLife, bool)>> {
         let joined = self.core.rows::<MemberRow>()?.into_iter().filter_map(|(who, row)| {
             let MemberRow { issued_unix_s, expires_unix_s } = row;
@@ -350,7 +362,8 @@ impl Members {
         if roles.contains(&Role::Storage) {
             return Err(CallError::RevokesStorage(name));
         }
-        // A typo must not look like success.
+        // Refuse an unknown name, so that a typing error does not look like a successful
+        // revocation.
         if roles.is_empty() && !r.even_if_unknown {
             return Err(CommandRefusal::NoSuchMember(name).into());
         }
@@ -402,7 +415,8 @@ impl Members {
         let path = names::path("path", &path)?;
         names::at_most(HOSTS_PER_VOLUME_MAX, "hosts", add.len().max(remove.len()))?;
         self.core.lead().await?;
-        // A group that has lost its last host may still be assigned.
+        // Names that are already assigned need not be known, because a group may have lost its last
+        // host since.
         let assigned =
             self.core.read(|tx| access::of(tx, namespace::volume_even_if_deleted(tx, &path)?.0))?;
         for name in &add {
@@ -423,8 +437,8 @@ impl Members {
         if withdraws { self.wait_for_chunkservers().await } else { Ok(mds::Withdrawn::default()) }
     }
 
-    /// Fails with `NotFound` unless each name is a host or `group:NAME`. A typo must not look like
-    /// success.
+    /// Fails with `NotFound` unless each name is a known host or `group:NAME`, so that a typing
+    /// error does not look like success.
     fn require_known<'a>(&self, given: impl Iterator<Item = &'a String>) -> Result<()> {
         let members = self.members()?;
         for name in given {
@@ -458,7 +472,8 @@ impl Members {
             if withdraws && present.is_empty() {
                 return Err(CommandRefusal::NoSuchGroup(group).into());
             }
-            // A host that was invited into the group may never have joined.
+            // Do not require the group's present hosts to be known, because a host that was invited
+            // into the group may never have joined.
             let new = add.iter().chain(&remove).filter(|host| !present.contains(host));
             if !even_if_unknown {
                 self.require_known(new)?;
@@ -502,7 +517,8 @@ impl Members {
         convert::changed_snapshot(self.core.propose(command).await?).map(convert::snapshot)
     }
 
-    /// Sends the clients of a tenant's volumes their state, which has the ceiling.
+    /// Sends the current state, which includes the tenant's IO ceiling, to the clients of the
+    /// tenant's volumes.
     async fn tell_writers(&self, tenant: &String) -> Result<()> {
         for volume in self.clients.watched() {
             if let Some(row) = self.core.row::<VolumeRow>(&volume)?
@@ -558,8 +574,8 @@ impl Members {
         })
     }
 
-    /// Fails with `Limit` if the current caller speaks for too many clients. Each costs the leader
-    /// time and memory.
+    /// Counts a client under the current caller's name. Fails with `Limit` if that name has too
+    /// many, because each client costs the leader time and memory.
     pub(crate) fn count_client(&self, client: u64) -> Result<()> {
         let caller = Caller::current();
         let Some(who) = caller.principal().filter(|who| !who.role.is_trusted()) else {

@@ -26,8 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A snapclone reports every 2 s. But commands fail if none runs, so a starved one must still
-/// count.
+/// After this long without a report, a snapclone counts as stopped. It reports every 2 s, but the
+/// limit is generous because commands fail while none runs, and a snapclone may be starved of CPU.
 const WORKER_SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Ids stay below this, so that JavaScript reads them exactly.
 const ID_LIMIT: u64 = 1 << 53;
@@ -95,7 +95,7 @@ impl Peers {
         let mut all: Vec<_> =
             self.reports().values().filter_map(|(report, _)| report.listener.clone()).collect();
         all.sort_by(|a, b| (&a.address, &a.error).cmp(&(&b.address, &b.error)));
-        // A restarted snapclone has reported under two numbers.
+        // A snapclone that has restarted appears twice, under its old and its new id.
         all.dedup();
         all
     }
@@ -117,7 +117,7 @@ impl Peers {
         self.core.read(|tx| peers::keys_of(tx, peer, clock::unix_ms()))
     }
 
-    /// The most telling of the snapclones' last connections with this key.
+    /// The most informative of the snapclones' latest connection results for this key.
     fn contact(&self, own: &PeerKey) -> Option<mds::PeerContact> {
         if self.lacks_worker() {
             let error = PeerRefusal::NoWorker.to_string();

@@ -1,8 +1,9 @@
 //! The checks from which the rules in `service/rpc.rs` are made.
 //!
-//! A rule has two parts: the roles that may make a call, and a [`ScopeCheck`] of what the request
-//! names. Invariants: both pass before the handler sees the request. An id that does not exist yet
-//! is refused here, because it may be somebody else's by the time the command is applied.
+//! A rule has two parts: the roles that may make a call, and a [`ScopeCheck`] of the objects that
+//! the request names. Invariants: both checks pass before the handler sees the request. An id that
+//! does not exist yet is refused here, because it may belong to another tenant by the time the
+//! command is applied.
 
 use crate::call::caller::{is_task_of, reaches_task};
 use crate::call::error::Result;
@@ -28,10 +29,12 @@ use ogee_mds_machine::{access, policies, repositories, service_tasks, snapshots}
 use ogee_proto::access::{GROUP_PREFIX, Principal, Role, Scope, top_folder};
 use ogee_proto::{Work, mds};
 
-/// Tenants share the workers, so only an admin may give one more than this.
+/// Limits on a tenant's policies and their parallel tasks. Only an admin may exceed them, because
+/// all tenants share the workers.
 const TENANT_POLICIES_MAX: usize = 16;
 const TENANT_PARALLEL_MAX: u32 = 8;
-/// The lowest rate limit that a tenant may set, in MiB/s. A slow task keeps its worker from others.
+/// The lowest rate limit that a tenant may set, in MiB/s. A very slow task would occupy a worker
+/// that other tenants need.
 const TENANT_RATE_MIB_MIN: u64 = 10;
 
 /// Checks what a request names. Each method fails with `Denied`, or with `NotFound` for an id.
@@ -41,13 +44,14 @@ pub(crate) struct ScopeCheck<'a> {
 }
 
 impl ScopeCheck<'_> {
-    /// Runs `test` unless the principal reaches everything.
+    /// Requires `test` to pass, unless the principal has access to all volumes.
     fn require(&self, test: impl FnOnce(&Tx<'_>) -> Step<bool>) -> Result<()> {
         if self.who.scope == Scope::All {
             return Ok(());
         }
         self.core.read(|tx| {
-            // A folder that is no tenant has no quota, and its volumes may move away.
+            // Refuse a member of a tenant that no longer exists. Its folder has no quota, and
+            // volumes may be moved out of it.
             if let Some(tenant) = self.who.tenant().map(str::to_owned)
                 && !tx.has::<TenantRow>(&tenant)?
             {
@@ -74,7 +78,7 @@ impl ScopeCheck<'_> {
         self.require(|_| Ok(false))
     }
 
-    /// A CSI controller whose tenant still exists.
+    /// Requires a CSI controller whose tenant still exists.
     pub(crate) fn controller(&self) -> Result<()> {
         if !self.who.enrolls_nodes() {
             let why = "may not enroll nodes; see: ogee daemon csi secret --help";
@@ -83,8 +87,8 @@ impl ScopeCheck<'_> {
         self.require(|_| Ok(true))
     }
 
-    /// Of the roles that are not trusted with everything, only hosts that need them get the
-    /// secrets.
+    /// Checks access to a repository's secrets. Apart from the fully trusted roles, only hosts that
+    /// need the secrets get them.
     pub(crate) fn repository_secrets(&self, name: &str) -> Result<()> {
         self.core.read(|tx| {
             let spec = repositories::find(tx, name)?.spec;
@@ -111,7 +115,7 @@ impl ScopeCheck<'_> {
         })
     }
 
-    /// For an option that only admins have.
+    /// Requires a fully trusted role if the request uses an option that is only for admins.
     pub(crate) fn admin_if(&self, is_wanted: bool) -> Result<()> {
         if is_wanted && !self.who.role.is_trusted() {
             return Err(CommandRefusal::denied(self.who, "may not do this; ask an admin").into());
@@ -119,7 +123,7 @@ impl ScopeCheck<'_> {
         Ok(())
     }
 
-    /// A volume's path or `id:N`, or the path for a new volume.
+    /// Checks a volume's path or `id:N`, or the path for a new volume.
     pub(crate) fn path(&self, path: &str) -> Result<()> {
         let path = names::path("path", path)?;
         self.require(|tx| self.reaches(tx, &path))
@@ -129,8 +133,9 @@ impl ScopeCheck<'_> {
         paths.into_iter().try_for_each(|path| self.path(path))
     }
 
-    /// A key with a tenant's name is that tenant's. A host unwraps whatever names one of its keys,
-    /// so it would decrypt a stolen backup for another tenant's guest.
+    /// Refuses a wrapping key that has another tenant's name. A host unwraps any data key that
+    /// names one of its wrapping keys, so it would otherwise decrypt a stolen backup for the wrong
+    /// tenant's guest.
     pub(crate) fn key(&self, key: Option<&mds::WrappedKey>) -> Result<()> {
         let Some(mds::WrappedKey { name, .. }) = key.filter(|key| key.is_well_formed()) else {
             // The handler refuses a malformed one.
@@ -145,20 +150,23 @@ impl ScopeCheck<'_> {
         })
     }
 
-    /// The MDS does not know whose a backup is, so a tenant restores lazily only by a task.
+    /// Checks a request to stage content. A tenant may not name a backup here, because the MDS does
+    /// not know who owns it. Tenants restore lazily through a task instead.
     pub(crate) fn staged_content(&self, r: &mds::StageContentRequest) -> Result<()> {
         if r.backup.is_some() { self.all_volumes() } else { self.paths([&r.path, &r.new_path]) }
     }
 
-    /// A repeated request must get its first answer, although that has used the source up.
+    /// Checks a request to replace a volume's content. A missing source is accepted, because a
+    /// retry must get its first answer, and the first attempt has consumed the source.
     pub(crate) fn replacement(&self, r: &mds::ReplaceContentRequest) -> Result<()> {
         self.path(&r.path)?;
         let source = names::path("source", &r.source)?;
         self.require(|tx| Ok(unless_refused(self.reaches(tx, &source))?.unwrap_or(true)))
     }
 
-    /// `group:all` is not for a tenant. It has the hosts of other tenants too. Nor are unknown
-    /// names, because every chunkserver would remember their withdrawals.
+    /// Checks an assignment. A tenant may not use `group:all`, which includes other tenants' hosts.
+    /// Nor may it use unknown names, because every chunkserver would have to remember their
+    /// withdrawals.
     pub(crate) fn assignment(&self, r: &mds::AssignVolumeRequest) -> Result<()> {
         self.admin_if(r.even_if_unknown && self.who.scope != Scope::All)?;
         let is_all = |name: &String| name.strip_prefix(GROUP_PREFIX) == Some(ALL);
@@ -173,7 +181,8 @@ impl ScopeCheck<'_> {
         self.require(|tx| access::reaches(tx, self.who, VolumeId(volume)))
     }
 
-    /// An export that has ended passes, so that a repeated removal gets its first answer.
+    /// Checks an NVMe export. One that has ended is accepted, so that a retried removal gets its
+    /// first answer.
     pub(crate) fn nvme_export(&self, name: &mds::NvmeExportName) -> Result<()> {
         if name.id == 0 {
             return self.path(&name.path);
@@ -190,8 +199,9 @@ impl ScopeCheck<'_> {
         self.path(&r.path)
     }
 
-    /// Tasks know their snapshots by name. A forged one would be backed up in place of the volume,
-    /// or crowd out those that a policy keeps.
+    /// Refuses the snapshot names that tasks and policies use. Tasks find their snapshots by name,
+    /// so a forged snapshot could be backed up in place of the volume, or displace the snapshots
+    /// that a policy keeps.
     fn snapshot_name(&self, name: &str) -> Result<()> {
         if name.starts_with(TASK_SNAPSHOT) || policy_of_snapshot(name).is_some() {
             let why = "may not name a snapshot in the format that policies use; choose another \
@@ -201,7 +211,7 @@ impl ScopeCheck<'_> {
         Ok(())
     }
 
-    /// By id: a snapshot of one's own, or a shared one.
+    /// Checks a snapshot id, which must be of one of the principal's volumes or be shared.
     pub(crate) fn snapshot(&self, id: u64) -> Result<()> {
         self.require(|tx| {
             let id = VolumeSnapshotId(id);
@@ -210,7 +220,9 @@ impl ScopeCheck<'_> {
         })
     }
 
-    /// A volume, or a shared snapshot. That is then named by ids, because its name may pass on.
+    /// Checks a source to read or clone: one of the principal's volumes, or a shared snapshot. The
+    /// names of a shared snapshot are replaced by ids, because they could refer to another snapshot
+    /// by the time the request runs.
     pub(crate) fn source(&self, path: &mut String, snapshot: &mut String) -> Result<()> {
         let normal = names::path("path", path)?;
         self.require(|tx| {
@@ -222,7 +234,8 @@ impl ScopeCheck<'_> {
             };
             let is_shared = tx.has::<SharedRow>(&id)?;
             if is_shared {
-                // Every reader could fill the missing pages of a lazy layer with anything.
+                // Refuse a shared snapshot that is still being restored lazily, because any reader
+                // could fill its missing pages with arbitrary data.
                 backups::refuse_hydrating(tx, row.layer)?;
                 (*path, *snapshot) = (id_text(row.volume.0), id_text(id.0));
             }
@@ -231,9 +244,10 @@ impl ScopeCheck<'_> {
     }
 
     pub(crate) fn attach(&self, r: &mut mds::AttachVolumeRequest) -> Result<()> {
-        // Only backups read hidden snapshots, and a host makes none.
+        // A host may not read hidden snapshots. Only backups need them, and a host makes no
+        // backups.
         self.admin_if(self.who.role == Role::Host && r.snapshot.starts_with('.'))?;
-        // By its id, only a worker reads one.
+        // Only a worker may read a hidden snapshot by its id.
         if let Some(id) = parse_id(&r.snapshot).map(VolumeSnapshotId)
             && self.core.row::<SnapshotRow>(&id)?.is_some_and(|row| row.hidden)
         {
@@ -245,7 +259,7 @@ impl ScopeCheck<'_> {
         }
     }
 
-    /// A volume, or one that has a shared snapshot.
+    /// Checks a volume that must be the principal's own, or have a shared snapshot.
     pub(crate) fn sharing(&self, path: &str) -> Result<()> {
         let path = names::path("path", path)?;
         self.require(|tx| {
@@ -274,7 +288,8 @@ impl ScopeCheck<'_> {
         })
     }
 
-    /// A folder to list. The root stands for a tenant's own folder, or for a host's volumes.
+    /// Checks a folder to list. The root means a tenant's own folder, or the volumes that are
+    /// assigned to a host.
     pub(crate) fn folder(&self, directory: &mut String) -> Result<()> {
         *directory = names::folder(directory)?;
         if let Some(tenant) = self.who.tenant().filter(|_| directory.is_empty()) {
@@ -296,7 +311,7 @@ impl ScopeCheck<'_> {
         })
     }
 
-    /// Only admins have tasks that remove backups, as those of a policy do.
+    /// Requires an admin for tasks that can remove backups, which includes the tasks of policies.
     fn harmless_task(&self, work: &Work) -> Result<()> {
         let is_harmless = match work {
             Work::Backup(task) => task.policy.is_none(),
@@ -313,7 +328,7 @@ impl ScopeCheck<'_> {
         self.admin_if(!is_harmless)
     }
 
-    /// A limit in bytes per second; 0 means none.
+    /// Checks a task's rate limit, in bytes per second; 0 means no limit.
     pub(crate) fn rate(&self, limit: u64) -> Result<()> {
         if self.who.tenant().is_some() && (1..TENANT_RATE_MIB_MIN << 20).contains(&limit) {
             let why = format!(
@@ -325,7 +340,8 @@ impl ScopeCheck<'_> {
         Ok(())
     }
 
-    /// Snapclone runs a task with its own rights, and only it knows whose a backup is.
+    /// Checks a new task, and records the caller's tenant in it. Snapclone runs tasks with its own
+    /// rights, and only snapclone knows who owns a backup, so it needs the tenant to check that.
     pub(crate) fn new_task(&self, r: &mut mds::CreateServiceTaskRequest) -> Result<()> {
         let Some(mut work) = Work::from_wire(r.work.clone()) else {
             return self.admin_if(true);
@@ -337,7 +353,8 @@ impl ScopeCheck<'_> {
         {
             self.rate(throttle)?;
         }
-        // Whoever used the key of tomorrow's lock task first would keep that from being made.
+        // Make the idempotency key specific to the caller. Otherwise anybody could use the
+        // predictable key of tomorrow's lock task first, and prevent that task from being created.
         if let Ok(key) = r.key[..].try_into() {
             r.key = self.who.own_key(key).into();
         }
@@ -355,7 +372,8 @@ impl ScopeCheck<'_> {
         })
     }
 
-    /// A policy's name or `id:N`. A tenant may leave out its own name. Returns the full name.
+    /// Checks a policy's name or `id:N`, and returns its full name. A tenant may omit the `TENANT/`
+    /// prefix.
     pub(crate) fn policy(&self, name: &mut String) -> Result<String> {
         *name = names::path("policy name", name)?;
         let is_id = parse_id(name).is_some();
@@ -370,13 +388,14 @@ impl ScopeCheck<'_> {
         Ok(full)
     }
 
-    /// A policy to change or run. Both can remove backups, so operators have only tenants'
-    /// policies.
+    /// Checks a policy that is to be changed or run. Both can remove backups, so operators may do
+    /// this only with tenants' own policies.
     pub(crate) fn own_policy(&self, name: &mut String) -> Result<()> {
         self.admin_if(top_folder(&self.policy(name)?).is_none())
     }
 
-    /// What a policy is to be. It may keep whatever it has as `old`.
+    /// Checks the new settings of a policy. Settings above a tenant's limits may stay as they are
+    /// in `old`.
     fn policy_spec(&self, spec: &mut mds::PolicySpec, old: &mds::PolicySpec) -> Result<()> {
         self.own_policy(&mut spec.name)?;
         let has_seconds = spec.cron != old.cron && spec.cron.split_whitespace().count() > 5;
@@ -399,7 +418,7 @@ impl ScopeCheck<'_> {
         self.policy_spec(spec, &mds::PolicySpec::default())?;
         self.core.read(|tx| {
             let present = policies::of_tenant(tx, top_folder(&spec.name).unwrap_or_default())?;
-            // A repeated request must get its first answer.
+            // Skip the limit if the policy exists, because a retry must get its first answer.
             if present.len() >= TENANT_POLICIES_MAX && !tx.has::<PolicyNameRow>(&spec.name)? {
                 let why =
                     format!("may create {TENANT_POLICIES_MAX} policies; for more, ask an admin");
@@ -426,7 +445,7 @@ impl ScopeCheck<'_> {
         self.require(|tx| reaches_task(tx, self.who, &service_tasks::find(tx, ServiceTaskId(id))?))
     }
 
-    /// A task that this principal could have made.
+    /// Checks a task, which must be one that this principal could have created.
     pub(crate) fn own_task(&self, id: u64) -> Result<()> {
         self.task(id)?;
         if self.who.role == Role::Operator {

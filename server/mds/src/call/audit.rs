@@ -1,8 +1,8 @@
 //! The audit log: lines with the target `audit` in the daemon's log.
 //!
-//! The leader writes one for each change, attach and refusal, with the caller's address. Every node
-//! writes one for each command that a member got committed. Invariants: a caller cannot avoid its
-//! line by hanging up, and nothing that it sends can begin a new line.
+//! The leader writes a line for each change, attach and refusal, with the caller's address. Every
+//! node also writes a line for each committed command that a member requested. Invariants: a caller
+//! cannot avoid its line by disconnecting, and cannot forge a line by sending a line break.
 
 use super::caller::Caller;
 use super::error::CallError;
@@ -16,7 +16,7 @@ pub(crate) struct AuditLine {
     caller: Arc<Caller>,
     call: &'static str,
     object: String,
-    /// `None` if the caller was only sent on to the leader.
+    /// `None` if the call was only redirected to the leader.
     result: Option<&'static str>,
 }
 

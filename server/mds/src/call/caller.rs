@@ -23,7 +23,7 @@ tokio::task_local! {
 #[derive(Debug, Default)]
 pub(crate) struct Caller {
     pub(crate) peer: Peer,
-    /// The owner of the token that a service was shown.
+    /// If a service calls on behalf of a user, the owner of that user's token.
     pub(crate) on_behalf_of: Option<Principal>,
     /// The commands of this call carry its principal, so that every node logs them.
     pub(crate) is_audited: bool,
@@ -57,7 +57,7 @@ impl Caller {
         self.on_behalf_of.as_ref().or(self.peer.member())
     }
 
-    /// The principal, unless it reaches all volumes.
+    /// The principal, unless it has access to all volumes.
     pub(crate) fn limited(&self) -> Option<&Principal> {
         self.principal().filter(|who| who.scope != Scope::All)
     }
@@ -68,8 +68,9 @@ impl Caller {
         Ok(unless_refused(access::reaches(tx, who, volume))? == Some(true))
     }
 
-    /// What the caller may know of a volume. Of somebody else's, that is what it needs to read a
-    /// shared snapshot. It reads under its own ceiling, and no other tenant can slow it.
+    /// What the caller may know about a volume. For another tenant's volume, that is only what it
+    /// needs to read a shared snapshot. The caller reads under its own IO ceiling, so that the
+    /// other tenant's limits cannot slow it down.
     pub(crate) fn view_of(&self, tx: &Tx<'_>, volume: mds::Volume) -> Step<mds::Volume> {
         if self.sees(tx, VolumeId(volume.id))? {
             return Ok(volume);
@@ -97,7 +98,8 @@ impl Caller {
         self.principal()?.tenant()
     }
 
-    /// Whether the caller's status takes the word of a member of this tenant, or of none.
+    /// Whether reports from a member of `tenant` count in this caller's status. They do if the
+    /// member belongs to no tenant, or to the caller's.
     pub(crate) fn trusts(&self, tenant: Option<&str>) -> bool {
         tenant.is_none() || tenant == self.tenant()
     }
@@ -125,8 +127,8 @@ pub(crate) fn reaches_task(tx: &Tx<'_>, who: &Principal, task: &ServiceTaskRow) 
         && tenants::removed_unix_ms(tx, tenant)?.is_none_or(|then| then < task.created_unix_ms))
 }
 
-/// Whether a task is about a principal's volumes, and no others. Its paths may be old, but a
-/// volume never leaves its tenant.
+/// Whether a task concerns only a principal's volumes. The task's paths may be out of date, which
+/// is safe because a volume never leaves its tenant.
 pub(crate) fn is_task_of(who: &Principal, work: &Work) -> bool {
     let is_own = |tenant: &str| who.tenant() == Some(tenant);
     match work {

@@ -85,7 +85,8 @@ pub(crate) enum CallError {
         list(missing.iter())
     )]
     NoMajority { node: u32, missing: Vec<String> },
-    /// The other nodes run, so a recovery would be the wrong advice.
+    /// Distinct from a plain loss of the majority: the other nodes are running, so advising a
+    /// recovery would be wrong.
     #[error(
         "the MDS has no majority: the clocks of node {node} and {} differ by weeks or more, so \
          certificates are refused; on the host whose clock is wrong: timedatectl set-ntp true",
@@ -152,14 +153,14 @@ pub(crate) enum CallError {
         "{0} is down and may have the best replica of {1}; start it, or name it too if it is lost"
     )]
     SurvivorDown(ChunkserverId, CopysetId),
-    /// The address of a daemon that an operator takes for lost.
+    /// The address of a daemon that still runs, although the operator assumes that it is lost.
     #[error(
         "nothing was changed: the daemon at {0} is not lost, but runs without this MDS; if `ogee \
          status` on its host shows a working cluster, let this host join that one (ogee setup \
          --help); otherwise its log says why it does not report"
     )]
     StillRuns(String),
-    /// The chunkservers that would give the newest copy, and the others.
+    /// The chunkservers whose history has the newest version, and the others.
     #[error(
         "nothing was changed: chunkservers {} have served another MDS than chunkservers {}, so \
          their metadata cannot be merged; stop the group that has not served your guests, and \
@@ -190,10 +191,10 @@ pub(crate) enum CallError {
     /// The command needs the volume detached.
     #[error("{}", ogee_proto::attached_text(path, by, *is_gone))]
     Attached { path: String, by: String, is_gone: bool },
-    /// A detach without force has met a client that lives.
+    /// A detach without force has found that the client is alive.
     #[error("attached by {by}; it is connected: shut its guest down or stop that client first")]
     Connected { by: String },
-    /// A detach without force has met a migration whose destination is not gone.
+    /// A detach without force has found a migration whose destination is not gone.
     #[error("its guest is migrating to {to}; wait until that has ended, or that host is gone")]
     DestinationLives { to: String },
     /// The client of an owner is silent, but not gone yet.
@@ -202,7 +203,7 @@ pub(crate) enum CallError {
          if that host is dead, try again in {left_s} s"
     )]
     Held { by: String, silent_s: u64, left_s: u64 },
-    /// Chunkservers that the MDS does not hear may still hear the client.
+    /// The client may still be sending keep-alives to chunkservers that do not report to the MDS.
     #[error(
         "held by {by}, which may still be using chunkservers that are not reporting to the MDS; \
          try again when they are back: ogee status"
@@ -343,7 +344,8 @@ impl CallError {
         }
     }
 
-    /// Whether this node may not act for the cluster now. That is no failure of a leader's job.
+    /// Whether the error only means that this node may not act for the cluster now. Such an error
+    /// does not count as a failure of a leader's job.
     pub(crate) fn is_lack_of_lead(&self) -> bool {
         matches!(self.kind(), MdsErrorKind::NotLeader | MdsErrorKind::Outdated)
             || matches!(

@@ -1,5 +1,5 @@
-//! What every call goes through: its turn, its caller, the checks of its fields, its line in the
-//! audit log, and the conversion of its result or error.
+//! The steps that every call goes through: queueing, identifying the caller, validating the fields,
+//! writing the audit log, and converting the result or error.
 
 pub(crate) mod admission;
 pub(crate) mod audit;

@@ -11,7 +11,7 @@ use ogee_mds_machine::volumes::rows::VolumeOptionsRow;
 use ogee_proto::{REQUEST_METADATA, mds};
 use std::collections::BTreeSet;
 
-/// Fails unless the field `what` is valid. `wanted` tells the user what is.
+/// Fails unless the field `what` is valid. `wanted` describes the valid values for the user.
 pub(crate) fn require(is_valid: bool, what: &'static str, wanted: &'static str) -> Result<()> {
     if is_valid { Ok(()) } else { Err(CallError::Argument { what, wanted }) }
 }
@@ -66,7 +66,8 @@ pub(crate) fn snapshot_to_read(text: &str) -> Result<Option<String>> {
     }
 }
 
-/// Keys have no `=` and no comma, so that filters need no quoting. Values may be any text.
+/// Validates labels. Keys contain no `=` and no comma, so that filters need no quoting. Values may
+/// be any text.
 pub(crate) fn labels(labels: Labels) -> Result<Labels> {
     at_most(LABELS_MAX, "labels", labels.len())?;
     for (key, value) in &labels {
@@ -169,7 +170,8 @@ pub(crate) fn request<T>(call: &tonic::Request<T>) -> Result<Option<[u8; 16]>> {
     Ok(Some(number.to_be_bytes()))
 }
 
-/// The beginning of an error message from another host, made fit to be stored and shown.
+/// Truncates an error message from another host and removes its control characters, so that it is
+/// safe to store and show.
 pub(crate) fn excerpt(text: &str) -> String {
     const CHARACTERS_MAX: usize = 300;
     text.chars().take(CHARACTERS_MAX).map(|c| if c.is_control() { ' ' } else { c }).collect()

@@ -80,7 +80,8 @@ fn layer_task(tx: &Tx<'_>, id: u64, row: &TaskRow) -> Step<mds::LayerTask> {
     Ok(mds::LayerTask { id, layer: row.layer.0, copysets: vec![], kind: Some(kind) })
 }
 
-/// Passes each part of a heartbeat to its subject, and collects their orders.
+/// Passes each part of a heartbeat to the component that handles it, and collects their orders for
+/// the reply.
 pub(crate) struct Heartbeats {
     pub(crate) core: Arc<Core>,
     pub(crate) live: Arc<Liveness>,
@@ -112,7 +113,8 @@ impl Heartbeats {
         let witness = Witness { id, addr: &r.addr, cluster: &r.cluster, seen };
         let may_order = self.recovery.may_order(&witness).await;
         if matches!(may_order, Err(CallError::RivalDisk(_))) {
-            // A chunkserver outlasts failed heartbeats, but not a refused registration.
+            // Tell the chunkserver to register instead of failing the call. A chunkserver ignores
+            // failed heartbeats, but stops if its registration is refused.
             return Ok(mds::HeartbeatReply { register: true, ..Default::default() });
         }
         if !may_order? {
@@ -257,7 +259,8 @@ impl Heartbeats {
             let version = version::current(tx)?;
             let rank = peers.list.partition_point(|(other, _)| *other < id);
             let is_own = |row: &CopysetRow| row.replicas.iter().any(|r| r.chunkserver == id);
-            // A retired replica must know who stays, because it may have their last good pages.
+            // Tell a retired replica who the remaining members are, because it may hold the last
+            // good copy of some of their pages.
             let mut retired = vec![];
             for copyset in orders.drop.iter().map(|held| CopysetId(held.copyset)) {
                 let row = tx.get::<CopysetRow>(&copyset)?.filter(|row| !is_own(row));

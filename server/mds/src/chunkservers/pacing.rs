@@ -14,7 +14,7 @@ use ogee_mds_planners::health::SILENCE_MAX;
 use ogee_proto::mds;
 use std::time::Duration;
 
-/// The wanted time between two heartbeats of the whole cluster: 500 a second.
+/// The target interval between any two heartbeats in the cluster, which makes 500 a second.
 const SPACING: Duration = Duration::from_millis(2);
 /// The longest time between two heartbeats of one chunkserver.
 const PERIOD_MAX: Duration = Duration::from_millis(1250);
@@ -25,7 +25,8 @@ const _: () = assert!(PERIOD_MAX.as_millis() + 500 < MDS_ATTEMPT_TIMEOUT.as_mill
 
 /// Waits until it is time to send this reply.
 pub(crate) async fn pace(core: &Core, reply: &mds::HeartbeatReply) -> Result<()> {
-    // A guest may wait for a task, and the chunkserver cannot report it done during a call.
+    // Do not delay a reply with layer tasks. A guest may be waiting for one, and the chunkserver
+    // cannot report its completion while the call is open.
     if !reply.tasks.is_empty() {
         return Ok(());
     }

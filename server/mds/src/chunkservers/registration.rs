@@ -35,7 +35,8 @@ use ogee_proto::mds::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// More than a high-water mark can rise while its disk is out of contact.
+/// Added to a disk's stored high-water mark so that the disk counts as an older copy. It is more
+/// than a mark can rise while the disk is out of contact.
 const LEAP: u64 = 1 << 32;
 
 /// The holder of an identity at the time a claim is checked.
@@ -111,7 +112,7 @@ impl Registrar {
     }
 
     /// The metadata version that a disk has seen. If this metadata never issued the disk's id,
-    /// newer metadata did.
+    /// newer metadata must have, so the result is a version beyond this metadata.
     fn seen_of_disk(
         &self,
         id: u32,
@@ -238,9 +239,9 @@ impl Registrar {
         Ok(())
     }
 
-    /// Marks absent disks as older copies, so that they are rebuilt when they return. A majority
-    /// that includes an accepted older copy may diverge from them. Call this before the accepted
-    /// replicas open.
+    /// Marks the absent disks as older copies, so that they are rebuilt when they return. This is
+    /// needed because a majority that includes an accepted older copy may diverge from them. Call
+    /// this before the accepted replicas open.
     async fn go_on_without_absent(&self, id: ChunkserverId, accepted: &[u32]) -> Result<()> {
         let mut absent = BTreeMap::new();
         for (copyset, row) in self.core.read(|tx| topology::hosted(tx, id))? {
@@ -248,7 +249,8 @@ impl Registrar {
                 row.replicas.iter().map(|replica| replica.chunkserver).filter(|other| *other != id);
             let (working, away): (Vec<_>, Vec<_>) =
                 others.partition(|other| self.live.is_up(*other));
-            // An older copy of one of two may be from a time when it was the only voter.
+            // With two replicas, the older copy may date from a time when it was the only voter, so
+            // it can form a majority alone.
             let may_diverge =
                 2 * (working.len() + 1) > row.replicas.len() || row.replicas.len() == PAIR as usize;
             if accepted.contains(&copyset.0) && may_diverge {
@@ -277,8 +279,9 @@ impl Registrar {
         let failovers = BTreeMap::from_iter(self.core.rows::<FailoverRow>()?);
         let is_alone = |(copyset, row): &(CopysetId, CopysetRow)| {
             let added = view.moves.get(copyset).and_then(|m| m.added).filter(|r| r.created);
-            // Hosts come back one by one, so a rebuild may have begun that can never continue. But
-            // a new replica that has received anything may be a voter that the copies do not know.
+            // Hosts come back one at a time, so a rebuild may have begun that can never finish. Its
+            // new replica can be ignored only if it is known to be empty. Once it has received
+            // anything, it may be a voter that the older copies do not know about.
             let may_have_data = |target| {
                 !is_up(target)
                     || !self.live.heard_of(target)

@@ -20,7 +20,7 @@ use ogee_metrics::usual_address;
 use ogee_proto::mds::{self, StorageHost};
 use std::sync::Arc;
 
-/// A host that is away for longer than a week should be drained.
+/// The longest maintenance. A host that is away for more than a week should be drained instead.
 const MAINTENANCE_SECONDS_MAX: u32 = 7 * 86_400;
 
 fn maintenance_seconds(asked: u64) -> Result<u32> {
@@ -175,9 +175,10 @@ impl Hosts {
         Ok(self.health.health_facts()?.check_erase(id, hosted))
     }
 
-    /// Waits for a heartbeat, because a chunkserver counts as up for seconds after its end.
+    /// Whether a chunkserver is running now. This waits for a new heartbeat, because a chunkserver
+    /// still counts as up for several seconds after it has stopped.
     async fn runs(&self, id: ChunkserverId) -> bool {
-        // Its last one may still be on its way.
+        // Ignore the heartbeats of the next moments, because its last one may still be in flight.
         let moment = clock::now() + 2 * HEARTBEAT_INTERVAL;
         while !self.live.heard_after(id, moment) {
             if self.live.vitals(id).1 >= HEARTBEAT_DOWN_AFTER {

@@ -179,7 +179,7 @@ impl MdsNodes {
         Ok(facts)
     }
 
-    /// Hands the lead to a node that is better placed, if there is one.
+    /// Transfers the leadership to another node if this one is in maintenance or has a lossy link.
     pub(crate) async fn yield_lead(&self, facts: &MdsFacts) {
         if let Some(heir) = facts.better_leader(self.core.nodes.own.number)
             && let Some(group) = self.core.log.group()
@@ -202,7 +202,7 @@ impl MdsNodes {
         let rows = rows_of(&self.core)?;
         let stays = rows.get(&node).is_some_and(|row| !row.removed);
         if let Some(mut view) = self.view_of_nodes(&rows).filter(|s| stays && s.nodes.len() > 1) {
-            // A node that has just died still counts as up.
+            // Probe the other nodes now, because a node that has just died still counts as up.
             let others = view.nodes.iter_mut().filter(|(id, _)| ![node, view.own].contains(id));
             let asked = others.filter(|(_, health)| health.up).map(|(id, health)| async move {
                 health.up = self.ask_node(*id).await;

@@ -108,8 +108,9 @@ async fn follow(nodes: &MdsNodes, group: &RaftGroup, rows: &Roster) -> Result<()
 
 /// Probes the peers and learns their addresses. Returns whether they have removed this node.
 ///
-/// A node that shares no member with this one is of another MDS, whose numbers mean nothing here.
-/// Such nodes count only if they have replaced so many that this MDS can have no majority.
+/// A peer that has no member in common with this node belongs to another MDS, whose node numbers
+/// are unrelated to ours. Such peers count only if they have replaced so many of our nodes that
+/// this MDS can no longer have a majority.
 async fn is_forgotten(core: &Core) -> bool {
     if sim::injected(InjectedBug::EmptyVoter) {
         return false;
@@ -138,7 +139,7 @@ async fn is_forgotten(core: &Core) -> bool {
     forgotten || 2 * successors.len() > known.values().filter(|row| !row.removed).count()
 }
 
-/// One round on the leader: probes the nodes, seeds a missing roster, and plans the next change.
+/// One step on the leader: probes the nodes, seeds a missing roster, and plans the next change.
 async fn lead(
     nodes: &MdsNodes,
     group: &RaftGroup,

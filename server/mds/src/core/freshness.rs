@@ -94,7 +94,8 @@ impl Freshness {
         Ok(())
     }
 
-    /// Counts a chunkserver that has seen nothing newer, as one of `in_use`.
+    /// Counts a chunkserver that has seen no newer metadata. `in_use` is the number of chunkservers
+    /// of which a majority must do so.
     pub(super) fn count_witness(&self, id: ChunkserverId, in_use: usize) {
         let heard = {
             let mut lead = self.lead.lock();
@@ -131,8 +132,8 @@ pub(crate) fn message(version: MetadataVersion) -> mds::MetadataVersion {
     }
 }
 
-/// A version that this metadata cannot have issued, for a disk that proves it outdated in another
-/// way.
+/// Turns `seen` into a version that this metadata cannot have issued. It is used when a disk proves
+/// the metadata outdated in another way, such as by an unknown id.
 pub(crate) fn beyond(seen: MetadataVersion) -> MetadataVersion {
     MetadataVersion { lead: seen.lead.max(1), revision: u64::MAX, ..seen }
 }

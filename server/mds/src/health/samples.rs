@@ -19,8 +19,9 @@ use std::time::Duration;
 /// How long after the end of a sample the client's report may arrive.
 const REPORT_GRACE: Duration = Duration::from_secs(2);
 
-/// Whether a few seconds of IO can give these numbers. A client may send any, and they would
-/// overflow in the process that explains them, which may be the console of all tenants.
+/// Whether a few seconds of IO could produce these numbers. A client can send any values, and huge
+/// ones would overflow in the process that analyses them, which may be a console that all tenants
+/// share.
 fn is_plausible(sample: &mds::ClientSample) -> bool {
     let requests = || sample.requests.iter();
     let counts = requests().flat_map(|r| [r.reads, r.writes]).chain([sample.ios, sample.in_flight]);

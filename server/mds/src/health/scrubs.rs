@@ -1,10 +1,10 @@
 //! Orders scrubs and volume verifications, and reports their progress. A verification scrubs a
 //! volume's layer and its ancestors on the chunkservers that hold them.
 //!
-//! An order to scrub is a row. An order to verify is only in the leader's memory, because its
-//! caller waits, and sends it again after a leader change. Invariant: order ids increase regardless
-//! of MDS clocks, so a chunkserver runs each order once and never after a newer one. An id is the
-//! current time or the highest known id plus one, whichever is greater.
+//! An order to scrub is stored in a row. An order to verify is kept only in the leader's memory,
+//! because its caller waits and sends it again after a leader change. Invariant: order ids increase
+//! regardless of MDS clocks, so a chunkserver runs each order once and never after a newer one. An
+//! id is the current time or the highest known id plus one, whichever is greater.
 
 use crate::call::error::Result;
 use crate::call::names;

@@ -99,7 +99,7 @@ impl Topology {
                     None => self.live.health(id),
                 };
                 if Caller::current().limited().is_some() {
-                    // Paths and serial numbers are not for tenants.
+                    // Hide the disk's paths and serial numbers from tenants.
                     facts = Default::default();
                 }
                 Ok(mds::Chunkserver {

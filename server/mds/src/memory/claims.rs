@@ -76,7 +76,7 @@ impl Claims {
         known.saved = known.saved.max(saved);
     }
 
-    /// `incarnation` has taken the identity from `before`.
+    /// Records that `incarnation` has taken the identity from the incarnation `before`.
     pub(crate) fn taken(&self, id: ChunkserverId, incarnation: u64, before: u64) {
         let mut state = self.0.lock();
         let known = state.known.entry(id).or_default();

@@ -81,7 +81,7 @@ impl AttachSession {
     }
 }
 
-/// How the MDS hears of a client without a stream.
+/// The ways in which the MDS learns that a client is alive, other than its event stream.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum LifeSign {
     /// This client has sent a keep-alive to a chunkserver.
@@ -113,7 +113,7 @@ pub(crate) struct ClientRegistry {
     attaching: Mutex<Vec<u64>>,
 }
 
-/// Covers the time in which the rows may show an attach that has no session yet.
+/// A guard for the time in which the rows may already show an attach that has no session yet.
 pub(crate) struct PendingAttach<'r> {
     registry: &'r ClientRegistry,
     holder: u64,
@@ -137,11 +137,11 @@ pub(crate) struct CurrentAttach {
     pub(crate) size_bytes: u64,
     /// The client's rate limits.
     pub(crate) limits: VolumeLimits,
-    /// Those of the volume's tenant.
+    /// The limits that an admin has set for the volume's tenant.
     pub(crate) ceiling: VolumeLimits,
     /// The head layer does not depend on a backup.
     pub(crate) complete: bool,
-    /// It has at most one lazy layer in its chain.
+    /// The chain of layers has at most one lazy layer.
     pub(crate) parent_complete: bool,
     /// For `seq` and `size_bytes`.
     pub(crate) extension: Option<SealedExtension>,
@@ -201,7 +201,8 @@ impl ClientRegistry {
         state.since = state.since.map(|_| clock::now());
     }
 
-    /// Hold the result from before an attach is proposed until [`Self::attached`].
+    /// Marks an attach as pending. Keep the guard from before the attach is proposed until
+    /// [`Self::attached`] has been called.
     pub(crate) fn begin_attach(&self, holder: u64) -> PendingAttach<'_> {
         self.attaching.lock().push(holder);
         PendingAttach { registry: self, holder }
@@ -255,7 +256,7 @@ impl ClientRegistry {
         seen.map_or(Duration::ZERO, |at| at.elapsed())
     }
 
-    /// Notes heartbeats. They may be forgotten after `keep`.
+    /// Records that these clients are alive. The records may be discarded after `keep`.
     pub(crate) fn hear(&self, signs: impl IntoIterator<Item = LifeSign>, keep: Duration) {
         let mut state = self.state.lock();
         state.heard.extend(signs.into_iter().map(|sign| (sign, clock::now())));
@@ -265,7 +266,7 @@ impl ClientRegistry {
         }
     }
 
-    /// For how long this leader has not had that sign.
+    /// How long this leader has not received `sign`.
     pub(crate) fn unheard(&self, sign: LifeSign) -> Duration {
         let state = self.state.lock();
         let last =

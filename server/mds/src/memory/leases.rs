@@ -26,7 +26,7 @@ struct Lease {
     fence: u64,
     heard: Instant,
     far: TaskProgress,
-    /// As the owner said at its last renewal; empty if it works.
+    /// What the owner said it was waiting for at its last renewal; empty if it is making progress.
     waits_for: String,
 }
 

@@ -38,11 +38,11 @@ pub(crate) struct Vitals {
     pub(crate) capacity_bytes: u64,
     /// Bytes that can still be allocated.
     pub(crate) free_bytes: u64,
-    /// With fewer of them, the disk is full.
+    /// The disk is full when it has fewer free bytes than this.
     pub(crate) reserve_bytes: u64,
     /// The disk accepts no new data.
     pub(crate) full: bool,
-    /// What a full disk must gain to accept it again.
+    /// How many bytes a full disk must regain before it accepts new data again.
     pub(crate) lacking_bytes: u64,
     /// The disk accepts no new data from bulk work.
     pub(crate) low_space: bool,
@@ -58,7 +58,7 @@ pub(crate) struct Vitals {
     /// Records that its scrubs found to differ from those of other replicas.
     pub(crate) different_records: u64,
     pub(crate) file_system: ogee_proto::mds::FileSystemUse,
-    /// It has replicas on its disk, if only retired ones.
+    /// The disk still holds replicas, even if only retired ones.
     pub(crate) keeps_replicas: bool,
     /// Newest data protocol version that it supports; 0 if not reported.
     pub(crate) protocol: u32,
@@ -82,13 +82,14 @@ pub(crate) struct ReportedLeader {
     pub(crate) term: Term,
 }
 
-/// Measures the lag of a replica in time, because a number of entries says nothing about it.
+/// Measures a replica's lag in time, because a number of entries does not show how far behind it
+/// is.
 #[derive(Debug, Clone, Copy)]
 struct ReplicaProgress {
     applied: u64,
-    /// It has all that its leader had applied at this time.
+    /// The replica has applied everything that its leader had applied at this time.
     current_at: Instant,
-    /// The leader's index at `goal_at`, which is the next one to reach.
+    /// The leader's applied index at `goal_at`. When the replica reaches it, `current_at` advances.
     goal: u64,
     goal_at: Instant,
 }
@@ -140,7 +141,7 @@ struct LivenessState {
     /// The replicas in each chunkserver's last heartbeat.
     replicas: HashMap<ChunkserverId, BTreeMap<ReplicaId, ReplicaFacts>>,
     clients: BTreeMap<u64, HeardClient>,
-    /// Only of chunkservers that have any.
+    /// The bad pages that each chunkserver has reported. Chunkservers without any have no entry.
     bad_rows: BTreeMap<ChunkserverId, Vec<BadRow>>,
     /// The last report of each snapclone that has failing jobs or damaged backups.
     service_jobs: BTreeMap<u64, (Instant, JobsReport)>,
@@ -281,8 +282,9 @@ impl Liveness {
         state.newest.remove(&copyset);
     }
 
-    /// Takes the copyset reports of a heartbeat. `flush_wait` is how long the disk's present log
-    /// write has taken. It counts as lag, because a leader applies what only its followers have.
+    /// Records the copyset reports of a heartbeat. `flush_wait` is how long the disk's current log
+    /// write has been waiting. It counts as lag, because a leader with a hung disk still applies
+    /// the entries that its followers have flushed.
     pub(crate) fn note_replicas(
         &self,
         id: ChunkserverId,
@@ -314,7 +316,7 @@ impl Liveness {
         self.0.lock().replicas.insert(id, replicas);
     }
 
-    /// How far a replica's copy from another one has come, as last reported.
+    /// The progress of copying a replica's data from another replica, as last reported.
     pub(crate) fn copy(
         &self,
         id: ChunkserverId,
@@ -342,7 +344,8 @@ impl Liveness {
             return DiskFacts { daemon, ..DiskFacts::default() };
         };
         let is_steady = state.steady.get(&id).is_some_and(|at| at.elapsed() >= STEADY_FOR);
-        // The first heartbeat after an outage may have been on its way for long.
+        // Ignore the skew until the chunkserver is steady, because the first heartbeat after an
+        // outage may have been delayed for a long time.
         let clock_skew_ms = if is_steady { vitals.clock_skew_ms } else { 0 };
         DiskFacts {
             daemon: DaemonFacts {
@@ -385,7 +388,8 @@ impl Liveness {
         }
     }
 
-    /// The bad pages of all chunkservers that report. A silent one would never take them back.
+    /// The bad pages of all chunkservers that are reporting. Silent ones are left out, because
+    /// their entries would never be cleared.
     pub(crate) fn bad_rows(&self) -> Vec<BadRow> {
         let state = self.0.lock();
         let reports =
@@ -399,7 +403,7 @@ impl Liveness {
             .collect()
     }
 
-    /// Those of the clients whose tenant `is_trusted`.
+    /// The failed reads that clients have reported, for the tenants that `is_trusted` accepts.
     pub(crate) fn failed_reads(
         &self,
         is_trusted: impl Fn(Option<&str>) -> bool,
@@ -421,7 +425,7 @@ impl Liveness {
         all.values().map(|(_, report)| report.clone()).collect()
     }
 
-    /// A tenant cannot replace the report of somebody else's client.
+    /// Records a client's report. A tenant cannot replace the report of another party's client.
     pub(crate) fn note_client(&self, report: ClientReport, sender: Option<&Principal>) {
         let clients = &mut self.0.lock().clients;
         let tenant = sender.and_then(Principal::tenant).map(str::to_owned);
@@ -436,7 +440,8 @@ impl Liveness {
         clients.insert(report.client, HeardClient { report, tenant, at, resumed });
     }
 
-    /// Gives a client that attaches its first volume the time to report.
+    /// Registers a client that is attaching its first volume, so that it does not count as silent
+    /// before it has had time to report.
     pub(crate) fn expect_client(&self, client: u64, sender: Option<&Principal>) {
         let tenant = sender.and_then(Principal::tenant).map(str::to_owned);
         let at = clock::now();
@@ -563,7 +568,8 @@ impl Liveness {
         }
     }
 
-    /// `sole` continues alone after a failover.
+    /// The free space of a copyset's members. `sole` is the replica that continues alone after a
+    /// failover, if any.
     pub(crate) fn copyset_room(
         &self,
         members: &[ReplicaRow],

@@ -1,4 +1,4 @@
-//! What the leader remembers outside the rows and several subjects share: sessions, reports, leases
+//! The leader's in-memory state that several parts of the service share: sessions, reports, leases
 //! and locks.
 //!
 //! Invariant: none of this is replicated, so safety never depends on it alone.

@@ -29,7 +29,8 @@ impl OwnNode {
     }
 }
 
-/// This process's view of its log, from which the leader can tell an older copy.
+/// The high-water mark of this process's log, from which the leader can detect a data directory
+/// that was restored from an older copy.
 pub(crate) struct OwnLog {
     incarnation: u64,
     at_start: u64,

@@ -265,7 +265,8 @@ impl RosterStore {
                 }
             }
         }
-        // Other callers also probe removed nodes, which would then never ask about themselves.
+        // Count only the leader's probes. Other callers also probe removed nodes, and such a node
+        // would then never check whether it is still a member.
         if r.leads {
             self.belongs();
         }
@@ -304,9 +305,10 @@ impl RosterStore {
         (!self.knows(&unknown_node)).then_some(unknown_node.addr)
     }
 
-    /// The address of another MDS's leader that has lately looked for one of its nodes here.
+    /// The address of another MDS's leader that has recently probed this address for one of its own
+    /// nodes.
     pub(crate) fn other_leader(&self) -> Option<String> {
-        /// Longer than its elections.
+        /// Longer than an election in the other MDS takes.
         const LATELY: Duration = Duration::from_secs(30);
         let (leader, at) = self.state.read().other_leader.clone()?;
         (at.elapsed() < LATELY && !self.knows(&leader)).then_some(leader.addr)

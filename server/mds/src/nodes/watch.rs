@@ -129,7 +129,7 @@ impl NodeWatch {
                 failing_jobs: answer.failing_jobs.clone(),
                 broken_links: answer.broken_links.clone(),
                 lossy_links: answer.lossy_links.clone(),
-                // Clients need only the leader.
+                // Not reported for followers, because clients need only the leader.
                 limited_identities: vec![],
             },
         }

@@ -42,7 +42,8 @@ pub(super) async fn deliver(
         };
         let _ = sender.send(sent);
     };
-    // Not the runtime's blocking pool: the node would wait for a hung receiver when it stops.
+    // Use a separate thread and not the runtime's blocking pool. Otherwise the node's shutdown
+    // would wait for a hung receiver.
     std::thread::Builder::new().name("notify".into()).spawn(send).map_err(|e| e.to_string())?;
     match tokio::time::timeout(limit, outcome).await {
         Ok(Ok(sent)) => sent.map_err(|why| {

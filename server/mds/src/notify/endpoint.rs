@@ -82,7 +82,7 @@ pub(super) fn seal(key: &TicketKey, endpoint: &NotifyEndpoint) -> SealedEndpoint
     SealedEndpoint([&nonce[..], &bytes].concat())
 }
 
-/// `None` if another key has sealed it.
+/// Decrypts an endpoint. Returns `None` if it was encrypted with another key.
 pub(super) fn open(key: &TicketKey, sealed: &SealedEndpoint) -> Option<NotifyEndpoint> {
     let (nonce, rest) = sealed.0.split_first_chunk()?;
     let mut bytes = rest.to_vec();

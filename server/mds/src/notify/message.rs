@@ -5,7 +5,8 @@ use ogee_mds_machine::notify::rows::FailedBackup;
 use ogee_mds_planners::announcer::{Notice, ProblemChange};
 use serde_json::{Value, json};
 
-/// Some chat services refuse more than 4,000 characters. The JSON's lists are never shortened.
+/// The text is limited because some chat services refuse more than 4,000 characters. The lists in
+/// the JSON are never shortened.
 const LINES_BYTES_MAX: usize = 3400;
 const LINE_BYTES_MAX: usize = 600;
 
@@ -110,7 +111,8 @@ fn body_of(notice: &Notice) -> String {
     let mut body = String::new();
     let mut left_out = notice.changes.len() as u64 + notice.failed_backup_count;
     for line in problems.chain(notice.failed_backups.iter().map(backup_line)) {
-        // A line may quote a client or a remote server, which must not begin a line of its own.
+        // A line may quote a client or a remote server, which must not be able to inject a line of
+        // its own.
         let line = line[..line.floor_char_boundary(LINE_BYTES_MAX)].replace(char::is_control, " ");
         if body.len() + line.len() >= LINES_BYTES_MAX {
             break;

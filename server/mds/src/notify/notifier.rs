@@ -28,10 +28,12 @@ use std::time::Duration;
 
 const JOB: &str = "notifications";
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Less than a client waits for one attempt of the call.
+/// The timeout of a test message. It is shorter than a client's timeout for one attempt of the
+/// call.
 const TEST_TIMEOUT: Duration = Duration::from_secs(6);
 const DELAY_SECONDS_MAX: u32 = 86_400;
-/// The kind of problem that a node reports without a leader. `ogee status` cannot answer then.
+/// The kind of problem that a node reports when there is no leader, a state in which `ogee status`
+/// gets no answer.
 const NO_MAJORITY: &str = "mds-no-majority";
 const START_OTHER_NODES: &str = "on the other hosts: systemctl start ogee-mds";
 
@@ -123,7 +125,8 @@ impl Notifier {
             let lead = *self.core.log.lead().borrow();
             let term = lead.here.then_some(lead.term);
             if std::mem::replace(&mut leading, term) != term {
-                // Another leader may have sent messages in between.
+                // Start again from the rows, because another leader may have sent messages in
+                // between.
                 *self.outbox.lock() = Outbox::default();
             }
             if lead.here {
@@ -151,7 +154,7 @@ impl Notifier {
         let problems = Vec::from_iter(problems.into_iter().map(RecordedProblem::from));
         let failed_backups = self.core.row(&())?.unwrap_or_default();
         self.outbox.lock().step(&self.core, &targets, &problems, &failed_backups);
-        // Outdated metadata takes no command. The deliveries are recorded after its recovery.
+        // Outdated metadata accepts no commands, so the deliveries are recorded after its recovery.
         if facts.outdated_by.is_none() {
             let unrecorded = self.outbox.lock().unrecorded(&targets);
             for command in unrecorded {
@@ -171,7 +174,7 @@ impl Notifier {
                 continue;
             };
             for (_, row) in &mut targets {
-                // The recorded progress is that of the leader's messages.
+                // Ignore the stored progress, which tracks only the leader's messages.
                 row.progress = NotifyProgress::default();
             }
             let problem = self.lack_of_majority();

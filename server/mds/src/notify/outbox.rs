@@ -23,7 +23,8 @@ use tokio::task::JoinHandle;
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Status names a target after this many failed deliveries in a row.
 const FAILURES_SHOWN: u32 = 3;
-/// A longer gap between two steps says nothing about how long a problem has lasted.
+/// The most time that one step counts. A longer gap between two steps does not show that a problem
+/// lasted that long.
 const STEP_MAX: Duration = Duration::from_secs(10);
 
 /// Writes a message and returns the future that delivers it.
@@ -115,7 +116,7 @@ impl Outbox {
         for (name, row) in targets {
             let channel = self.channels.entry(name.clone()).or_insert_with(|| Channel::new(row));
             channel.collect(name);
-            // A target hears that another one fails, but not that it fails itself.
+            // Tell a target about other failing targets, but not about its own failure.
             let mut problems = problems.to_vec();
             problems
                 .retain(|it| it.kind != ProblemKind::NotifyFailing.as_str() || it.subject != *name);

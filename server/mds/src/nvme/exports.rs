@@ -34,13 +34,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// The leader looks at each export once a second.
+/// The maximum number of exports. There is a limit because the leader examines each one every
+/// second.
 const EXPORTS_MAX: u64 = 8192;
 const TENANT_EXPORTS_MAX: u64 = 2048;
 const EXPORTS_PER_PAGE: usize = 64;
-/// These two together are less than a client waits for one attempt.
+/// How long to wait for a removed host's writes to stop. The sum of this and `DISCONNECT_WAIT` is
+/// less than a client's timeout for one attempt.
 const DRAIN_WAIT: Duration = Duration::from_secs(5);
-/// For the report about a host that has just disconnected.
+/// How long to wait for the gateways to report that a host has just disconnected.
 const DISCONNECT_WAIT: Duration = Duration::from_secs(2);
 const DRAINING: &str = "stopping the removed host (it may still write; repeat the command)";
 
@@ -60,7 +62,8 @@ fn content(core: &Core, path: &str, name: &str) -> Result<(VolumeId, Option<Volu
     })
 }
 
-/// Fails with `NotFound`, but does not check an id.
+/// Resolves the name of an export, or fails with `NotFound`. An id is returned without checking
+/// that it exists.
 pub(super) fn export_named(core: &Core, name: &mds::NvmeExportName) -> Result<NvmeExportId> {
     if name.id != 0 {
         return Ok(NvmeExportId(name.id));
@@ -236,7 +239,8 @@ impl NvmeExports {
         self.nvme_owners.wait(DRAINING, DRAIN_WAIT, fenced).await
     }
 
-    /// For an export that is gone. Its volume is not known, so any of the caller's may be it.
+    /// Waits for the pending fences of all the caller's volumes. This is for an export that no
+    /// longer exists, whose volume is therefore unknown.
     async fn wait_for_present_fences(&self) -> Result<()> {
         let caller = Caller::current();
         let fences = self.core.read(|tx| {
@@ -270,7 +274,8 @@ impl NvmeExports {
         let name = r.export.unwrap_or_default();
         let command = async {
             let found = export_named(&self.core, &name);
-            // An earlier call may have given up waiting.
+            // The export is gone, but an earlier call may have timed out before the fence was
+            // complete, so wait for it again.
             if found.is_err()
                 && let Ok((volume, None)) = content(&self.core, &name.path, &name.snapshot)
             {
@@ -291,7 +296,8 @@ impl NvmeExports {
             self.wait_fenced(volume.id).await?;
             return Ok(mds::Empty {});
         }
-        // Nothing fences a reader, so its gateways must drop it.
+        // Readers of a snapshot cannot be fenced, so wait until the gateways have dropped the
+        // export.
         let after = self.core.shared.nvme();
         let ended = before.exports.iter().filter(|(id, _)| !after.exports.contains_key(id));
         let gateways = Vec::from_iter(ended.flat_map(|(_, row)| row.paths.keys().copied()));
@@ -363,7 +369,8 @@ impl NvmeExports {
         })
     }
 
-    /// Checks the scope again, because a caller chooses the request id that has led here.
+    /// Describes an export. The caller's scope is checked again, because the id may come from the
+    /// cached answer to a request id that the caller chose.
     fn shown(&self, id: NvmeExportId) -> Result<mds::NvmeExport> {
         self.nvme_owners.view(|view| {
             self.core.read(|tx| match view.export(id) {

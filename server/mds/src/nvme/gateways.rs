@@ -1,7 +1,8 @@
 //! The calls of NVMe gateways, and those about them.
 //!
 //! Invariants: a gateway learns only of the exports that have a path through it. Only the process
-//! that was appointed learns an ownership period.
+//! that was appointed as an export's owner learns the holder id with which it can attach the
+//! volume.
 
 use super::exports::export_named;
 use super::owners::NvmeOwners;
@@ -31,9 +32,11 @@ use tokio::sync::oneshot;
 
 /// How long a gateway's call waits. It is half of what the client allows for an attempt.
 const POLL_WAIT: Duration = Duration::from_secs(1);
-/// With the most hosts and the longest names, a page has less than gRPC's 4 MiB.
+/// The maximum number of exports per reply. Even with the most hosts and the longest names, the
+/// reply stays below gRPC's limit of 4 MiB.
 const SPECS_PER_PAGE: usize = 128;
-/// Gateways of one tenant or limited host, and of all others together.
+/// The maximum number of gateways of one tenant or limited host, and of all other gateways
+/// together.
 const LIMITED_GATEWAYS_MAX: u64 = 16;
 const GATEWAYS_MAX: u64 = 1024;
 
@@ -126,7 +129,8 @@ impl NvmeGateways {
             Ok(is_agreed.then_some(mds::NvmeSize { size_bytes }))
         };
         match self.nvme_owners.wait("the owner's report", POLL_WAIT, agreed).await {
-            // An error would send the gateway to another node of the MDS.
+            // Reply with an empty size, because an error would make the gateway try another MDS
+            // node.
             Err(CallError::TimedOut { .. }) => Ok(mds::NvmeSize::default()),
             other => other,
         }
@@ -167,7 +171,7 @@ impl NvmeGateways {
             let id = gateway_named(&self.core.shared.nvme(), &r.name)?;
             let runs = || self.nvme_owners.view(|view| self.nvme_owners.runs(view, id));
             if runs() {
-                // It may have stopped a moment ago.
+                // The gateway may have stopped a moment ago, so wait until it would count as down.
                 tokio::time::sleep(SILENCE).await;
                 self.core.lead().await?;
             }
@@ -193,9 +197,10 @@ fn admit(view: &NvmeView<'_>, new: &NvmeGatewayRow) -> Result<u64, NvmeRefusal> 
     let is_called_so =
         new.tenant().is_none() && new.principal.as_ref().is_some_and(|who| who.name == new.name);
     let has_right = party(new).is_none() || party(new) == party(old) || is_called_so;
-    // A process that listens at the same address has outlived the old one.
+    // Two processes cannot listen on one address, so a new process at the same address means that
+    // the old one has stopped.
     let is_successor = old.addr == new.addr && !view.has_replaced(id, new.incarnation);
-    // A tenant must not keep a name from the cluster's own gateway.
+    // A tenant must not be able to block a name that one of the cluster's own gateways wants.
     let is_squatted = old.tenant().is_some() && new.tenant().is_none();
     if has_right && (is_successor || is_squatted || !view.is_up(id)) {
         Ok(old.incarnation)
@@ -223,7 +228,7 @@ fn changes_since(
     if known == rows.revision && known > 0 {
         return Ok(mds::NvmeExportChanges { revision: known, ..Default::default() });
     }
-    // A higher one comes from metadata that was lost.
+    // A revision above ours comes from metadata that was lost, so send everything again.
     let known = if known > rows.revision { 0 } else { known };
     let is_news = |row: &NvmeExportRow| row.revision > known && !row.is_in_doubt;
     let mut news = Vec::from_iter(rows.exports_at(gateway).filter(|(_, row)| is_news(row)));

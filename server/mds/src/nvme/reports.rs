@@ -1,7 +1,8 @@
 //! What NVMe gateways have told this leader, and what follows from that for an export.
 //!
-//! Invariants: a report counts only for the process that sent it, and a state only for its
-//! ownership period. A late report changes nothing. A new leader starts empty.
+//! Invariants: a report applies only to the process that sent it, and an export's state only to the
+//! ownership period in which it was reported. A report that arrives out of order changes nothing. A
+//! new leader starts empty.
 
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::{NvmeExportId, NvmeGatewayId, Term};
@@ -24,16 +25,16 @@ struct Session {
     predecessor: u64,
     sequence: u64,
     heard: Instant,
-    /// Since when `states` is complete, and the reports have had no gap.
+    /// The time since which `states` has been complete and no report has been missed.
     steady_since: Option<Instant>,
     revision: u64,
     is_stopping: bool,
-    /// Dropping it ends the wait of the last report's call.
+    /// Dropping this sender ends the long poll of the previous report.
     _open_poll: Option<oneshot::Sender<()>>,
     /// The revision of the rows when it last reported.
     heard_at_revision: u64,
     states: BTreeMap<NvmeExportId, NvmeExportState>,
-    /// When it lost an export that it did not serve.
+    /// When this gateway last lost each export without having served it.
     failures: BTreeMap<NvmeExportId, Instant>,
 }
 
@@ -96,7 +97,8 @@ impl NvmeReports {
         }
     }
 
-    /// Call it only while this node may answer gateways: their silence counts from the first call.
+    /// Gives `read` a view of the exports. Call this only while this node can answer gateways,
+    /// because their silence is measured from the first call.
     pub(crate) fn view<T>(&self, rows: &NvmeRows, read: impl FnOnce(&NvmeView<'_>) -> T) -> T {
         let mut state = self.0.lock();
         let led_for = state.since.get_or_insert_with(clock::now).elapsed();
@@ -121,7 +123,8 @@ impl Session {
             self.failures.retain(|id, _| is_own(id));
         }
         for state in r.states.iter().filter(|state| is_own(&NvmeExportId(state.export))) {
-            // The text reaches the operator's terminal and the history.
+            // Truncate and sanitize the text, because it is shown in the operator's terminal and
+            // stored in events.
             let problem = &state.problem[..state.problem.floor_char_boundary(2 * NAME_BYTES_MAX)];
             let bounded = NvmeExportState {
                 problem: problem.replace(char::is_control, " "),
@@ -193,7 +196,7 @@ impl ExportView<'_> {
         self.row.owner.is_some_and(|owner| owner.gateway == gateway)
     }
 
-    /// The last word of a gateway, which may be down.
+    /// The last state that a gateway reported for this export. The gateway may be down.
     fn last_state(&self, gateway: NvmeGatewayId) -> Option<&NvmeExportState> {
         self.all.session(gateway)?.states.get(&self.id)
     }
@@ -220,13 +223,15 @@ impl ExportView<'_> {
         })
     }
 
-    /// Whether the owner, if there is one, has said so. Former owners may not be fenced yet.
+    /// Whether the export's owner, if it has one, has confirmed `what`. Former owners may not be
+    /// fenced yet.
     pub(crate) fn has_confirmed(&self, what: Awaited) -> bool {
         let state = self.owner_state();
         self.row.owner.is_none()
             || match what {
                 Awaited::Size => state.map_or(0, |it| it.size_bytes) >= self.row.size_bytes,
-                // One that has given up does not know what became of its writes.
+                // An owner that has stopped serving cannot confirm a drain, because it does not
+                // know the outcome of its writes.
                 Awaited::Drain => {
                     let state = state.filter(|it| it.serving() != NvmeServing::Ended);
                     state.map_or(0, |it| it.revision) >= self.row.drain_revision
@@ -264,7 +269,7 @@ impl ExportView<'_> {
         connected.map(|(gateway, _)| gateway)
     }
 
-    /// The caller fills in `owned`.
+    /// The planner's input for one path. The caller must fill in `owned`.
     pub(crate) fn path_facts(&self, gateway: NvmeGatewayId) -> PathFacts {
         let session = self.all.session(gateway);
         let state = self.last_state(gateway);
@@ -283,7 +288,8 @@ impl ExportView<'_> {
         }
     }
 
-    /// What keeps a host from its IO, for people. `None` also while an owner attaches.
+    /// Describes what prevents a host's IO. Returns `None` if nothing does, or while an owner is
+    /// attaching.
     pub(crate) fn obstacle(&self) -> Option<String> {
         let name_of = |gateway| &self.all.rows.gateways[&gateway].name;
         if self.active_state().is_some() {
@@ -305,7 +311,7 @@ impl ExportView<'_> {
         }
     }
 
-    /// What a gateway says against this export.
+    /// The reason that a gateway has reported for being unable to serve this export.
     pub(crate) fn complaint(&self) -> Option<String> {
         let (gateway, state) = self.states().find(|(_, state)| !state.problem.is_empty())?;
         let name = &self.all.rows.gateways[&gateway].name;

@@ -1,7 +1,8 @@
-//! The MDS as the arbiter of copysets with two replicas. It feeds [`ogee_mds_planners::failover`]
-//! with heartbeats, so the reply to the heartbeat that asks already carries the grant.
+//! The MDS as the arbiter of copysets with two replicas. It runs [`ogee_mds_planners::failover`] on
+//! each heartbeat, so a replica that asks to continue alone gets its grant in the reply to the same
+//! heartbeat.
 //!
-//! Invariant: a chunkserver hears only of grants that are committed.
+//! Invariant: a chunkserver is told only of grants that are committed.
 
 use super::reach::ReachProbes;
 use crate::call::error::Result;
@@ -27,13 +28,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A chunkserver gets its votes back only after this time. One that keeps crashing would pause
-/// guests again and again.
+/// A chunkserver gets its votes back only after it has been up for this long. Otherwise one that
+/// keeps crashing would pause guest IO again and again.
 const RETURN_AFTER: Duration = Duration::from_secs(3);
-/// A disk whose log has waited this long may hang. Its replicas continue alone only if they ask.
+/// A disk whose log write has waited this long may be hung. Its replicas are then not chosen to
+/// continue alone unless they ask.
 const FLUSH_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Decides which replica continues alone, and has the other one taken back.
+/// Decides which replica continues alone, and orders the other one to be added back later.
 pub(crate) struct Failovers {
     pub(crate) core: Arc<Core>,
     pub(crate) live: Arc<Liveness>,
@@ -55,7 +57,8 @@ fn soles_by_zone(tx: &Tx<'_>) -> Step<SolesByZone> {
     Ok(counts)
 }
 
-/// The rows about a report's copyset, if it has failed over or `may_need` to.
+/// The rows of a report's copyset. `None` unless the copyset has failed over, or `may_need` says
+/// that it may need to.
 fn state_of(tx: &Tx<'_>, report: &CopysetReport, may_need: bool) -> Step<Option<PairState>> {
     let id = CopysetId(report.copyset);
     let failover = tx.get::<FailoverRow>(&id)?;
@@ -86,7 +89,8 @@ impl Failovers {
             let may_stand_in = !r.broken_links.is_empty()
                 && Duration::from_micros(r.flush_wait_micros) < FLUSH_WAIT_MAX;
             for report in &r.copysets {
-                // A partner that has lost entries still answers heartbeats.
+                // A report of a failed replica counts as a request too, because a partner that has
+                // lost entries still answers Raft heartbeats, and so causes no stall.
                 let asks =
                     report.stalled_ms > 0 || r.failed.iter().any(|f| f.copyset == report.copyset);
                 let Some(state) = state_of(tx, report, asks || may_stand_in)? else { continue };
@@ -154,17 +158,19 @@ impl Failovers {
         let own_disk: ChunkserverRow = tx.expect(&own.chunkserver)?;
         let own_rank = rank(&own_disk, own.chunkserver);
         for &id in sets.iter().flat_map(|set| &set.replicas).filter(|id| **id != own.replica.0) {
-            // A partner may have been retired just as it got its vote back.
+            // This voter is no longer a member. It may have been retired just as it got its vote
+            // back.
             let Some(other) = state.replica(id) else { return Ok(state.failover.is_some()) };
             let disk: ChunkserverRow = tx.expect(&other.chunkserver)?;
             let (vitals, silent) = self.live.vitals(other.chunkserver);
-            // A new leader gives it the time to ask too, or to show that the metadata is outdated.
+            // A new MDS leader first gives the partner time to ask too, or to show that the
+            // metadata is outdated.
             if vitals.is_none() && silent < SILENCE_MAX {
                 continue;
             }
             let cut = cut_for(r, &disk);
             let waited = stalled(own);
-            // Both seem to run, so the fault may lie with either.
+            // If both replicas seem to be running, the fault may lie with either, so probe both.
             let is_disputed = if waited.is_zero() { cut.is_some() } else { silent < waited };
             let [own_reach, reach] = match is_disputed && state.failover.is_none() {
                 true => [&own_disk, &disk].map(|it| self.probes.reach(&self.core.nodes, &it.addr)),
@@ -190,7 +196,8 @@ impl Failovers {
         Ok(false)
     }
 
-    /// Adds the open grants to a heartbeat reply, and the orders that make groups whole again.
+    /// Adds to a heartbeat reply the open grants, and the orders that bring stale members back into
+    /// their groups.
     pub(crate) fn add_orders(
         &self,
         tx: &Tx<'_>,
@@ -226,7 +233,7 @@ impl Failovers {
         Ok(())
     }
 
-    /// Whether a stale member keeps up so well that writes may wait for it again.
+    /// Whether a stale member keeps up well enough to vote again, which makes writes wait for it.
     fn may_vote(&self, state: &PairState, stale: ReplicaRow) -> bool {
         self.live.replica_facts(&stale).is_some_and(|facts| facts.is_current() && facts.can_lead())
             && !self.is_damaged(state, stale)

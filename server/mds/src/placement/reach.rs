@@ -1,5 +1,5 @@
-//! The arbiter's own probes of chunkservers. Two replicas that lose each other cannot tell which of
-//! them is at fault, and heartbeats are too small to show a wrong MTU.
+//! The arbiter's own probes of chunkservers. They are needed because two replicas that lose contact
+//! cannot tell which of them is at fault, and heartbeats are too small to reveal a wrong MTU.
 //!
 //! Invariant: a chunkserver is probed only while somebody asks about it.
 
@@ -45,7 +45,7 @@ impl ReachProbes {
 
 fn start(nodes: &RosterStore, addr: &str) -> Weak<Probe> {
     let network = nodes.callers.network.clone().with_probes(Handle::current());
-    // Clients use the same relays.
+    // Probe through the same relays as clients use.
     network.add_relays_to(addr, nodes.addrs());
     network.monitor(&[addr.to_owned()].into());
     let probe = Arc::new(Probe { network, asked: Mutex::new(clock::now()) });

@@ -33,13 +33,15 @@ use std::time::Duration;
 
 /// Layers looked up between two yields. The leader does nothing else during a batch.
 const LAYERS_AT_ONCE: usize = 100;
-/// With more layers, a call gets the result of the leader's last survey and does not count itself.
+/// If there are more layers than this, a call returns the result of the leader's last background
+/// survey instead of adding up the layers itself.
 const LAYERS_PER_CALL_MAX: usize = 5000;
 /// Layers in one step of that survey, or of a scan.
 const LAYERS_PER_STEP: usize = 1000;
-/// Questions in a heartbeat reply. Further items of the trash are estimated from their layers.
+/// The maximum number of space questions in a heartbeat reply. The size of any further items in the
+/// trash is estimated from their layers.
 const QUESTIONS_MAX: usize = 20_000;
-/// The seq at which a head reads, in a question.
+/// The seq that stands for a volume's head in a space question.
 const HEAD_SEQ: u64 = u64::MAX - 1;
 
 /// The newest, older and unread bytes of a layer.
@@ -56,7 +58,8 @@ struct DiskSpace {
     layers: Box<[u8]>,
     /// When this count first arrived.
     arrived: Instant,
-    /// When the count before it did. This one is newer, whatever the disk's wall clock says.
+    /// When the previous count arrived. This count was made after that time, whatever the disk's
+    /// wall clock says.
     counted_after: Option<Instant>,
 }
 
@@ -72,7 +75,8 @@ impl DiskSpace {
         })
     }
 
-    /// What some of its data takes after compression, if that compresses like the rest of the disk.
+    /// Estimates the stored size of `logical_bytes`, assuming the compression ratio of the whole
+    /// disk.
     fn stored(&self, logical_bytes: u64) -> u64 {
         let saved = u128::from(logical_bytes) * u128::from(self.report.saved_bytes)
             / u128::from(self.data_bytes.max(1));
@@ -96,16 +100,16 @@ pub(crate) struct DiskContents {
 #[derive(Default)]
 pub(crate) struct DataOnDisks {
     pub(crate) logical_bytes: u64,
-    /// By compression.
+    /// The bytes that compression has saved.
     pub(crate) saved_bytes: u64,
 }
 
 #[derive(Debug, Default)]
 struct WholeReports {
     disks: BTreeMap<ChunkserverId, DiskSpace>,
-    /// The sums over `disks`, unless they are zero.
+    /// The bytes of each layer, summed over `disks`. Layers whose sums are zero have no entry.
     layers: BTreeMap<LayerId, LayerBytes>,
-    /// Likewise their answers.
+    /// The answers to the space questions, summed in the same way.
     answers: HashMap<mds::SpaceQuestion, u64>,
 }
 
@@ -179,7 +183,8 @@ pub(crate) struct Spaces {
 }
 
 impl Spaces {
-    /// What disks must count, so that the trash can be told from the other readers of its layers.
+    /// The questions that the disks must answer, so that the bytes which only the trash needs can
+    /// be separated from the bytes that other readers of a layer need.
     pub(crate) fn questions(&self) -> Option<mds::SpaceQuestions> {
         self.questions.lock().clone()
     }
@@ -291,7 +296,8 @@ impl Spaces {
         self.whole.lock().layers.len() > LAYERS_PER_CALL_MAX
     }
 
-    /// Sums what belongs to no layer on these chunkservers, and forgets all others.
+    /// Sums the space that belongs to no layer on the `known` chunkservers, and discards the
+    /// reports of all other chunkservers.
     fn of(&self, known: &HashMap<ChunkserverId, String>) -> mds::Space {
         let mut whole = self.whole.lock();
         let gone: Vec<_> =
@@ -488,7 +494,7 @@ impl SpaceUsage {
             self.core.read(|tx| accounts.add(tx, &self.spaces, *layer, *bytes))?;
             accounts.next = LayerId(layer.0.saturating_add(1));
         }
-        // A new leader without reports must not take back the questions of the last one.
+        // Keep the previous leader's questions until this leader has received reports.
         if page.len() < count && accounts.sums.counted > 0 {
             let list = accounts.questions.drain(..).take(QUESTIONS_MAX).collect();
             *self.spaces.questions.lock() = Some(mds::SpaceQuestions { list });

@@ -109,7 +109,8 @@ async fn begin_term(core: &Core) -> Result<()> {
     core.lead().await
 }
 
-/// Only the job [`LEAD`] forms the cluster, and reports why a term does not begin.
+/// Whether the other jobs may run. Errors are ignored here, because only the job [`LEAD`] forms the
+/// cluster and reports why a term cannot begin.
 async fn is_prepared(core: &Core) -> bool {
     let is_formed = core.row::<ClusterRow>(&()).is_ok_and(|row| row.is_some());
     is_formed && begin_term(core).await.is_ok()

@@ -46,11 +46,12 @@ impl MdsService {
 /// Who may make a call.
 #[derive(Clone, Copy)]
 struct Rule {
-    /// None at all: the call is for somebody who is invited.
+    /// The roles that may call. If empty, the call is for the holder of an invitation.
     roles: &'static [Role],
-    /// It cannot be made on behalf of a token.
+    /// The call cannot be made by a service on behalf of a token.
     in_person: bool,
-    /// It is in the audit log even if it is allowed. Calls of storage daemons never are.
+    /// The call is written to the audit log even if it is allowed. Calls of storage daemons never
+    /// are.
     is_audited: bool,
     priority: Priority,
 }
@@ -79,7 +80,8 @@ const REPORT: Rule = Rule { priority: Priority::KeepAlive, ..USE };
 const HYPERVISOR: Rule = Rule { roles: &[Admin, Host], ..REPORT };
 const STORAGE: Rule = Rule { roles: &[Storage], ..REPORT };
 
-/// A client loses something if one of these is late. Its other calls must not crowd them out.
+/// The calls that a client needs in time to keep its attach, tickets or certificate. The client's
+/// other calls must not crowd them out.
 const RENEWALS: &[&str] = &[
     "watch_attach",
     "ack_quiesce",
@@ -92,11 +94,12 @@ const RENEWALS: &[&str] = &[
     "report_vms",
 ];
 
-/// Checks a request against the caller's scope, and may narrow it. `None`: it names nothing that
-/// belongs to somebody, or only roles without a scope get this far.
+/// Checks a request against the caller's scope, and may narrow the request. `None` means that the
+/// request names nothing that has an owner, or that only roles without a scope may call.
 type Check<R> = Option<fn(&ScopeCheck<'_>, &mut R) -> Result<()>>;
 
-/// The check of a call whose handler leaves out what lies beyond the caller's scope.
+/// Marks a call that needs no check here, because its handler omits everything outside the caller's
+/// scope.
 const fn filtered<R>() -> Check<R> {
     None
 }
@@ -150,7 +153,8 @@ impl MdsService {
             let why = format!("may not do this; it needs the role {}", roles.join(" or "));
             return Err(CommandRefusal::denied(caller, &why).into());
         }
-        // Their connections end a moment later. Tokens have none of their own.
+        // Check for revocation on each call. The connections of a revoked name are closed only a
+        // moment later, and a token has no connection of its own.
         let holder = caller.peer.certificate.as_ref().and_then(|own| own.holder.name());
         for name in holder.into_iter().chain(caller.on_behalf_of.as_ref().map(|who| &who.name[..]))
         {
@@ -176,7 +180,8 @@ impl MdsService {
         let who = caller.principal().filter(|who| has_check && !who.role.is_trusted());
         // Without subjects, the call fails anyway.
         let (Some(who), Some(subjects)) = (who, &self.subjects) else { return Ok(None) };
-        // Old or empty metadata must not tell a guest that its disk is somebody else's.
+        // Wait for current metadata, because outdated or empty metadata could wrongly deny a guest
+        // its own disk.
         subjects.core.lead_for_guest().await?;
         Ok(Some(ScopeCheck { core: &subjects.core, who }))
     }
@@ -551,7 +556,8 @@ calls! {
     }
 
     VmService {
-        // A VM that is restarted runs on hosts that a tenant has not been asked to use.
+        // Automatic restarts need access to all volumes, because they can run a VM on hosts that
+        // were not chosen for its tenant.
         plain restarts.set_vm_restart(SetVmRestartRequest) -> Empty: MANAGE,
             Some(|c, r| if r.is_on { c.all_volumes() } else { c.id(r.volume) });
         bare restarts.list_vm_restarts(Empty) -> VmRestartList: LOOK, filtered();

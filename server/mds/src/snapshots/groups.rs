@@ -108,8 +108,8 @@ impl SnapshotGroups {
         Ok(mds::SnapshotGroup { group: group.0, snapshots })
     }
 
-    /// Takes hidden snapshots of the locked volumes. The caller must give them a use before it
-    /// unlocks these.
+    /// Takes hidden snapshots of the locked volumes. The caller must make something refer to the
+    /// snapshots before it releases the locks, or the leader deletes them.
     pub(crate) async fn take_hidden(
         &self,
         turns: &[VolumeOpGuard],

@@ -34,7 +34,8 @@ use std::sync::Arc;
 
 /// A worker that has lost so many races for tasks in one call asks again later.
 const RACES_MAX: usize = 256;
-/// Listings repeat what each task waits for.
+/// The maximum length of the text that says what a task waits for. It is short because listings
+/// include it for each task.
 const WAIT_TEXT_BYTES_MAX: usize = 512;
 
 fn task_id(id: u64) -> Result<ServiceTaskId> {
@@ -135,7 +136,8 @@ impl ServiceTasks {
         names::require(work.policy().is_none(), "task", "for that of a policy: ogee policy run")?;
         names::require(!matches!(work, Work::Move(_)), "task", "for a move: ogee volume move")?;
         let repository = names::name("repository", &r.repository)?;
-        // A hydrate task has the name from its volume, whose restore has opened the repository.
+        // Skip the check for a hydrate task. It takes the name from its volume, whose restore has
+        // already opened the repository.
         if !matches!(work, Work::Hydrate(_)) {
             self.repositories.require_known(&repository).await?;
         }
@@ -219,7 +221,8 @@ impl ServiceTasks {
         let is_nearly_full = r.is_nearly_full;
         let worker = Worker { owner, kinds, repositories, running, is_nearly_full };
         self.core.lead().await?;
-        // A slot for restores is of no use to the other tasks.
+        // Do not record a slot that is reserved for restores as an offer, because other tasks
+        // cannot use it.
         if worker.kinds != HashSet::from([mds::TaskKind::Restore.into()]) {
             self.leases.offered(&worker.repositories);
         }
@@ -230,7 +233,8 @@ impl ServiceTasks {
             }
             let free = self.read_queues(|queues, tx| queues.choose(tx, &self.leases, &worker))?;
             let Some((task, fence)) = free else { break };
-            // Others must not take it for lapsed between the commit and the answer.
+            // Start the lease before proposing, so that no other worker considers it lapsed between
+            // the commit and the answer.
             self.leases.heard(task, fence + 1, TaskProgress::default());
             match self.change(ServiceTaskCommand::Take { task, owner, fence }).await {
                 Ok((task, row)) => {

@@ -42,11 +42,12 @@ use std::time::Duration;
 const LISTED_MAX: usize = 256;
 /// How long the completion of a layer waits for its replicas.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(6);
-/// How long it waits for the copysets to record its end. Shorter than a call's timeout per attempt.
+/// How long to wait for the copysets to record that a volume is filled. It is shorter than a call's
+/// timeout for one attempt.
 const MARK_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// The members of each copyset of a hydrating layer, except lost ones. `None` during a salvage,
-/// and after one that the hydrator does not know.
+/// The members of each copyset of a hydrating layer, except lost ones. Returns `None` during a
+/// salvage, or if there has been one that the hydrator does not know about.
 fn replicas_of(tx: &Tx<'_>, layer: LayerId, salvages: u64) -> Step<Option<Vec<Vec<ReplicaRow>>>> {
     let mut groups = vec![];
     if tx.has::<BackupRow>(&layer)? {
@@ -150,8 +151,9 @@ impl LazyVolumes {
         self.volumes.described(self.core.change_volume(id, command).await?)
     }
 
-    /// Records that a layer no longer needs its backup. Idempotent. Any replica may become the
-    /// survivor of a salvage, so all must have the pages first: missing ones would be lost.
+    /// Records that a layer no longer needs its backup. Idempotent. It first waits until all
+    /// replicas have the pages, because any of them may become the survivor of a salvage, and the
+    /// pages that it lacked would be lost.
     pub(crate) async fn complete_backup_parent(
         &self,
         r: mds::CompleteBackupParentRequest,
@@ -184,8 +186,9 @@ impl LazyVolumes {
         Ok(mds::Empty {})
     }
 
-    /// Until a copyset has its mark, a salvage takes the volume's holes there for lost data. That
-    /// is safe, so a copyset that is down does not hold the caller up.
+    /// Waits briefly until the copysets have recorded that the volume is filled. Until a copyset
+    /// has that mark, a salvage treats the volume's holes there as lost data. That errs on the safe
+    /// side, so a copyset that is down need not hold up the caller.
     async fn wait_for_marks(&self, volume: VolumeId) {
         let recorded = |tx: &Tx<'_>| Ok(filled::is_recorded(tx, volume)?.then_some(()));
         let _ = self.core.wait_for_tasks("marking a volume", MARK_TIMEOUT, recorded).await;
@@ -194,7 +197,7 @@ impl LazyVolumes {
     /// Waits until each replica has all that its group has committed by now.
     async fn catch_up(&self, groups: &[Vec<ReplicaRow>]) {
         let pause = || tokio::time::sleep(HEARTBEAT_INTERVAL / 10);
-        // The first heartbeat may have been on its way already.
+        // Wait for two heartbeats, because the first may have been sent before this call began.
         for _ in 0..2 {
             let began = clock::now();
             while !groups.iter().flatten().all(|r| self.live.heard_after(r.chunkserver, began)) {
@@ -236,7 +239,8 @@ impl LazyVolumes {
             parent.lazy_ancestor = ancestor.map_or(0, |(layer, _)| layer.0);
         }
         if Caller::current().limited().is_some() {
-            // None may be left out: a client takes a layer that is not listed for complete.
+            // Hide the details, but list every layer, because a client assumes that an unlisted
+            // layer is complete.
             for parent in &mut parents {
                 *parent = mds::BackupParent { layer: parent.layer, ..Default::default() };
             }

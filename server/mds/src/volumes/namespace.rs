@@ -137,11 +137,13 @@ impl Volumes {
         let path = names::path("path", &r.path)?;
         let new_path = names::path("new path", &r.new_path)?;
         let wanted = "names that end in .restoring are for restores, and policies skip them";
-        // The restore of a site moves a template from one such name to another.
+        // A staging name is allowed if the volume has one already, because a site restore renames
+        // templates from one staging name to another.
         names::require(is_staging(&path) || !is_staging(&new_path), "new path", wanted)?;
         let create_parents = r.create_parents;
         let command = Command::RenameVolume { path, new_path, create_parents };
-        // It may have come under a tenant's ceiling.
+        // Tell the client, because the volume may have moved into a tenant and so under its IO
+        // ceiling.
         self.change_and_tell(id, command).await
     }
 
@@ -178,7 +180,8 @@ impl Volumes {
         self.shown(self.takeovers.with_client(volume)?)
     }
 
-    /// For the calls that a shared snapshot opens to everybody.
+    /// Removes what the caller may not know about a volume. This is for the calls that any caller
+    /// may make about a volume with a shared snapshot.
     pub(crate) fn shown(&self, volume: mds::Volume) -> Result<mds::Volume> {
         self.core.read(|tx| Caller::current().view_of(tx, volume))
     }
