@@ -1,5 +1,5 @@
-//! Converts between a [`RepoLocation`] and the two forms in which it travels: the messages in which
-//! the cluster holds it, and the recovery file that the operator keeps (ADR 0057).
+//! Converts between a [`RepoLocation`] and its two stored forms: the messages in which the cluster
+//! holds it, and the recovery file that the operator keeps (ADR 0057).
 //!
 //! Invariant: the debug form of a type here shows no secret.
 
@@ -56,7 +56,8 @@ impl KeyRenewal {
             Box::pin(async move {
                 let access = mds.get_repository_access(RepositoryRequest { name: old.name });
                 let RepositoryAccess { spec, secrets, .. } = access.await.ok()?;
-                // The credentials of another server must not be presented to this one.
+                // Take the new keys only if the repository is still the same, so that another
+                // server's credentials are never sent to this one.
                 spec.filter(|new| new.endpoint == old.endpoint && new.id == old.id)?;
                 s3_keys(&secrets?)
             })
@@ -70,7 +71,7 @@ impl fmt::Debug for KeyRenewal {
     }
 }
 
-/// It is no setting, so it does not make two locations differ.
+/// The renewal is not a setting, so it is ignored when two locations are compared.
 impl PartialEq for KeyRenewal {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -168,9 +169,9 @@ impl RepoLocation {
         Ok(())
     }
 
-    /// Finds the S3 credentials as a request would, and keeps them in place of the file and the
-    /// profile. Keeps none if they are temporary, such as those of an instance's role, or if this
-    /// is a folder. Fails with [`crate::RepoErrorKind::Denied`] if there are none.
+    /// Looks up the S3 credentials as a request would, and stores them in place of the file and the
+    /// profile. Stores none if they are temporary, such as those of an instance's role, or if the
+    /// repository is a folder. Fails with [`crate::RepoErrorKind::Denied`] if there are none.
     pub async fn load_s3_keys(&mut self) -> Result<()> {
         if let Some(options) = self.s3_options()? {
             self.s3_keys = crate::s3::lasting_keys(&options).await?;

@@ -1,4 +1,5 @@
-//! Compresses objects with zstd. Any level reads back the same way, so none of this is format.
+//! Compresses objects with zstd. All levels are decompressed in the same way, so the choices here
+//! are not part of the repository format.
 
 use ogee_common::checksum::crc32c;
 use parking_lot::{Condvar, Mutex};
@@ -12,17 +13,19 @@ use zstd::zstd_safe::CParameter;
 const QUICK: (i32, u32) = (4, 4);
 /// This stores 5 % less of a Debian system than [`QUICK`], in almost three times the CPU time.
 const THOROUGH: (i32, u32) = (6, 5);
-/// One object in this many is compressed thoroughly. With none, a backup can be larger than
-/// restic's, whose chunks also match data that has moved. With all, or at level 5, it is slower.
+/// One object in this many is compressed thoroughly, as a compromise. With none, a backup can be
+/// larger than restic's, whose chunking also deduplicates data that has moved. With all of them, or
+/// with level 5 throughout, the backup is too slow.
 const THOROUGH_EVERY: u32 = 3;
 
 /// Compressors that are not in use. The last one is the most likely to be in the CPU's cache.
 static IDLE: Mutex<Vec<Compressor<'static>>> = Mutex::new(Vec::new());
 
-/// Runs `work` on a blocking thread, one for each core at a time. More threads would push each
-/// other's tables out of the CPU's cache.
+/// Runs `work` on a blocking thread, with at most one such thread per core running at a time. More
+/// threads would evict each other's compression tables from the CPU's cache.
 ///
-/// The thread takes its turn, not the future: a backup that is not polled must not stop the others.
+/// The thread waits for a free core, not the future. Otherwise a backup that is not being polled
+/// could hold a core and block the other backups.
 pub(crate) async fn on_a_core<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, JoinError> {

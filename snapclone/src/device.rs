@@ -22,7 +22,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use tokio::sync::{OnceCell, watch};
 
-/// Blocks in memory, and as many leaves. A file system reads each block in many small pieces.
+/// How many blocks are cached, and how many leaves. The cache is needed because a file system reads
+/// each block in many small pieces.
 const CACHED_MAX: usize = 128;
 
 /// The disk that a backup holds. Clones share its cache.
@@ -48,7 +49,7 @@ impl BackupDevice {
         })))
     }
 
-    /// Why a read failed first. NBD and [`IoErrorKind`] cannot say that.
+    /// Takes the cause of the first failed read, which neither NBD nor [`IoErrorKind`] can convey.
     pub fn take_failure(&self) -> Option<RepoError> {
         self.0.failure.lock().take()
     }

@@ -31,8 +31,9 @@ const TEMPORARY: &str = "tmp";
 pub(crate) struct DirBackend {
     root: Arc<PathBuf>,
     mounts: Arc<MountTables>,
-    /// The root, open since the first flush, which a run makes before it stores blocks. syncfs(2)
-    /// on a newly opened file misses write errors that another process has already been told of.
+    /// The root folder, kept open since the first flush, which a backup run does before it stores
+    /// blocks. It must stay open because syncfs(2) on a newly opened file misses write errors that
+    /// were already reported to another process.
     flushed_root: Arc<OnceLock<File>>,
     traffic: Arc<Mutex<Traffic>>,
 }
@@ -107,7 +108,8 @@ impl DirBackend {
             let _owner = AsOwner::of(root);
             let (path, temporary) = write_temporary(root, &key, &object)?;
             if !key.starts_with(BLOCKS) {
-                // After a power cut, a torn index or record could be neither read nor recreated.
+                // Flush before linking. Otherwise a power cut could leave a torn index or record,
+                // which could be neither read nor created again.
                 flush(&temporary).map_err(|e| RepoError::file("write", &key, e))?;
             }
             let linked = fs::hard_link(&temporary, &path);
@@ -275,8 +277,8 @@ impl DirBackend {
     }
 }
 
-/// Removes the folders of runs whose last block went an hour ago. A younger empty one may be about
-/// to get its first block, or to be flushed.
+/// Removes the empty block folders of backup runs that have not changed for an hour. A younger
+/// empty folder may be about to get its first block, or to be flushed.
 fn remove_empty_runs(root: &Path, now: Duration) {
     let limit = UNIX_EPOCH + now.saturating_sub(Duration::from_secs(3600));
     for run in fs::read_dir(root.join(BLOCKS)).into_iter().flatten().flatten() {
@@ -315,14 +317,15 @@ fn describe(root: &Path, key: String) -> Result<Option<ListedObject>> {
     }))
 }
 
-/// While it lives, a thread of root accesses files as the owner of the repository. Otherwise one
-/// command of root would leave folders in which snapclone can neither write nor delete.
+/// While this guard exists, a thread that runs as root accesses files as the owner of the
+/// repository. Otherwise a single command run by root would leave folders in which snapclone can
+/// neither write nor delete.
 struct AsOwner {
     previous: (Uid, Gid),
 }
 
 impl AsOwner {
-    /// `None` for other users than root, and if the owner cannot reach the folder.
+    /// Returns `None` if the process is not root, or if the owner has no access to the folder.
     fn of(root: &Path) -> Option<Self> {
         let folder = Uid::effective().is_root().then(|| fs::metadata(root).ok())??;
         let owner =

@@ -61,7 +61,7 @@ impl TryFrom<String> for BackupId {
     }
 }
 
-/// Why a backup was made. That decides what may remove it.
+/// Why a backup was made, which decides what may remove it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupReason {
@@ -101,13 +101,14 @@ pub struct Index {
     pub snapshot_unix_ms: u64,
     /// Why it was made.
     pub reason: BackupReason,
-    /// What its policy keeps at the time.
+    /// The retention rules that its policy had when the backup was made.
     pub retention: Option<Retention>,
     /// The volumes that were backed up together.
     pub group: Option<BackupGroup>,
-    /// For a clone, the backup of its parent snapshot. This backup is whole without it.
+    /// For a clone, the backup of its parent snapshot. This backup can be restored without that
+    /// one.
     pub parent: Option<BackupId>,
-    /// What a restore of the site gives the volume.
+    /// The settings that a site restore gives the volume.
     pub settings: VolumeSettings,
     /// Digest of the damage marks that the run has seen; empty if none. See `damage.rs`.
     pub(crate) damage_seen: String,
@@ -125,9 +126,10 @@ pub struct Index {
     pub block_bytes: u32,
     /// Bytes of blocks that are not all zeros.
     pub data_bytes: u64,
-    /// Bytes of the pages with data: at most this much does a restore write.
+    /// Bytes of the pages that hold data. A restore writes at most this much.
     pub page_bytes: u64,
-    /// Those of them that may differ from the parent's: at most this much does a clone hold.
+    /// The part of `page_bytes` that may differ from the parent. Restored as a clone, the volume
+    /// stores at most this much.
     pub own_bytes: u64,
     /// Content bytes that this backup added to the repository.
     pub new_bytes: u64,
@@ -174,7 +176,8 @@ impl Index {
         ogee_proto::access::top_folder(&self.volume)
     }
 
-    /// If the volume is encrypted, its key as it was wrapped then. The blocks are ciphertext.
+    /// If the volume is encrypted, its data key as it was wrapped at the time of the backup. The
+    /// blocks are then ciphertext.
     pub const fn wrapped_key(&self) -> Option<&WrappedKey> {
         self.settings.key.as_ref()
     }

@@ -15,13 +15,14 @@ pub(crate) const BLOCKS: &str = "blocks/";
 pub(crate) const INDEXES: &str = "index/";
 /// Prefix of the copies of indexes that were removed, followed by the backup's id.
 pub(crate) const REMOVED: &str = "removed/";
-/// Prefix of the receipts of collections that deleted such copies, followed by a random number.
+/// Prefix of the receipts that garbage collection writes when it deletes such copies, followed by a
+/// random number.
 pub(crate) const RECEIPTS: &str = "collected/";
 /// Prefix of pins, followed by the backup's id, a cluster and a random number.
 pub(crate) const PINS: &str = "pins/";
 /// Suffix that makes a pin's key that of the note which releases it.
 pub(crate) const RELEASED: &str = ".released";
-/// A key that is never written. Deleting it shows whether the keys may delete.
+/// A key that is never written. Deleting it tests whether the credentials permit deletion.
 pub(crate) const DELETION_PROBE: &str = "probes/delete";
 /// Prefix of the catalog's links, which end in a [`BackupKey`].
 pub(crate) const CATALOG: &str = "catalog/";
@@ -35,7 +36,7 @@ pub(crate) const RUNS: &str = "runs/";
 pub(crate) const PROFILES: &str = "profiles/";
 /// Filler that is deleted when a full repository needs room to delete backups.
 pub(crate) const RESERVE: &str = "reserve";
-/// The object that tests a server for create-if-absent. It stays.
+/// The object that tests a server for create-if-absent. It is never deleted.
 pub(crate) const PROBE: &str = "probes/create";
 
 /// A content address: SHA-256, or HMAC-SHA-256 in an encrypted repository.
@@ -101,8 +102,9 @@ pub(crate) fn parse_heartbeat(key: &str) -> Option<BackupId> {
     key.strip_prefix(HEARTBEATS)?.split_once('-')?.0.parse().ok()
 }
 
-/// What a listing tells about a backup or its run, without a read. It is the last part of the keys
-/// of links, run records and damage marks. Values sort oldest first, their texts newest first.
+/// What a listing shows about a backup or its run, without reading any object. It is the last part
+/// of the keys of links, run records and damage marks. The values sort oldest first, but their text
+/// form sorts newest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct BackupKey {
@@ -144,7 +146,7 @@ impl BackupKey {
             point: number(point)?,
             id: id.parse().ok()?,
         };
-        // An object has exactly one name.
+        // Accept only the canonical spelling, so that an object has exactly one name.
         (key.to_string() == text).then_some(key)
     }
 
@@ -200,7 +202,7 @@ pub(crate) fn parse_run(text: &str) -> Option<u64> {
 pub(crate) fn unhex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut out = [0; N];
     hex::decode_to_slice(text, &mut out).ok()?;
-    // An object has exactly one name.
+    // Reject upper case, so that an object has exactly one name.
     (!text.contains(char::is_uppercase)).then_some(out)
 }
 

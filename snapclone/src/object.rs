@@ -38,7 +38,8 @@ impl From<ObjectVersion> for ListedObject {
     }
 }
 
-/// The first version since the last delete marker of a history that is newest first.
+/// The version that created the current object: the oldest one after the last delete marker.
+/// `history` is newest first.
 pub(crate) fn created_version(history: &[ObjectVersion]) -> Option<&ObjectVersion> {
     history.iter().take_while(|version| !version.is_delete_marker).last()
 }
@@ -66,7 +67,8 @@ pub(crate) struct BucketLocking {
     pub default: Option<(LockMode, Duration)>,
 }
 
-/// What a [`Backend`](crate::Backend) and its clones have asked of the storage. Each attempt counts.
+/// The requests that a [`Backend`](crate::Backend) and its clones have sent to the storage. Retries
+/// are counted too.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Traffic {
     /// Reads of objects, locks and settings.

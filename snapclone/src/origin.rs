@@ -6,7 +6,7 @@ use ogee_common::owner::{DiskId, Origin};
 use ogee_proto::mds as m;
 use serde::{Deserialize, Serialize};
 
-/// What an index knows of the earlier life of a restored volume or snapshot.
+/// What a backup index records about the earlier disk ids of a restored volume or snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DiskHistory {
     pub origin: Option<Origin>,
@@ -22,7 +22,8 @@ impl DiskHistory {
         self.origin.is_none()
     }
 
-    /// The origin of a copy of `disk`, whose history this is.
+    /// The origin for a volume that is restored from `backup` of `disk`. `self` is the history of
+    /// `disk`.
     pub(crate) fn passed_on(&self, disk: DiskId, backup: BackupId) -> m::Origin {
         let earlier =
             self.origin.iter().flat_map(Origin::disks).take(Origin::EARLIER_MAX).collect();
@@ -36,7 +37,7 @@ impl Index {
         self.settings.history.passed_on(self.disk, self.id)
     }
 
-    /// The same for a snapshot, which had this id.
+    /// The origin of a snapshot that is restored from this backup. `snapshot` is its former id.
     pub fn snapshot_origin(&self, snapshot: u64) -> m::Origin {
         let mut all = self.settings.snapshots.iter().chain(&self.settings.unchanged_since);
         let known = all.find(|known| known.id == snapshot);

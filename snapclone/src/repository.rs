@@ -71,7 +71,9 @@ impl Repository {
                 return Err(exists());
             }
             backend.is_fit().await?;
-            // Maintenance trusts only the first description. Not all keys may look for it.
+            // Refuse a location where a versioned bucket still holds a deleted repository, because
+            // maintenance trusts only the oldest version of the description. Errors are ignored,
+            // because not all credentials may list versions.
             if backend.originals().exists(REPOSITORY).await.unwrap_or(false)
                 && !backend.exists(REPOSITORY).await?
             {
@@ -186,7 +188,8 @@ impl Repository {
     /// Like [`Repository::block`], with the size of its object.
     pub(crate) async fn stored_block(&self, block: BlockRef, len: usize) -> Result<StoredBlock> {
         match twice(|| self.block_once(block, len)).await {
-            // Backups continue sharing a block that was overwritten unnoticed.
+            // The block may have been overwritten unnoticed before the time of this view, while
+            // later backups kept sharing it. So try its original version.
             Err(e) if e.kind == RepoErrorKind::Corrupt && self.as_of_unix_ms().is_some() => {
                 let originals =
                     Box::new(Self { backend: self.backend.originals(), ..self.clone() });

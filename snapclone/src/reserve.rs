@@ -9,7 +9,8 @@ use crate::error::{RepoErrorKind, Result};
 use crate::layout::RESERVE;
 use ogee_common::rng;
 
-/// Each removal gives back as much as its copy takes, so this needs to hold only a few indexes.
+/// The size of the reserve. It needs to hold only a few indexes, because each removal frees as much
+/// space as the copy of its index takes.
 const RESERVE_BYTES: usize = 1 << 20;
 
 impl Backend {

@@ -1,4 +1,5 @@
-//! Which version of an object a reader of the past sees. No IO. See `docs/internals/s3.md`.
+//! Chooses which version of an object is read when a repository is opened as of an earlier time. No
+//! IO. See `docs/internals/s3.md`.
 
 use crate::layout::{BLOCKS, REPOSITORY};
 use crate::object::ObjectVersion;
@@ -13,8 +14,8 @@ pub(crate) enum PastView {
 }
 
 impl PastView {
-    /// The part of a history (newest first) that the view knows. It begins with the version to
-    /// read, and is empty if the object is missing.
+    /// The part of an object's history (newest first) that is visible in this view. It begins with
+    /// the version to read, and is empty if the object does not exist in the view.
     pub(crate) fn of(self, history: &[ObjectVersion]) -> &[ObjectVersion] {
         let start = match self {
             Self::AsOf(unix_ms) => history.iter().position(|v| v.stored_unix_ms <= unix_ms),
@@ -24,9 +25,9 @@ impl PastView {
     }
 }
 
-/// Whether a reader may take the object's oldest version if the view has none. Renewing a lock or
-/// copying a folder can move an object's date. These objects never change, and that they exist says
-/// nothing about backups.
+/// Whether a reader may use the object's oldest version if the view has none. This is needed
+/// because renewing a lock or copying a folder can change an object's date. It is safe for these
+/// objects, because they never change, and their existence does not imply that a backup exists.
 pub(crate) fn is_timeless(key: &str) -> bool {
     key == REPOSITORY || key.starts_with(BLOCKS)
 }

@@ -1,8 +1,9 @@
-//! [`Batch`]: the changes in one range of a volume, and its form between two clusters. Byte table:
-//! `docs/internals/copying.md`.
+//! [`Batch`]: the changes in one range of a volume, and their encoding for transfer between
+//! clusters. `docs/internals/copying.md` has the byte format.
 //!
-//! Invariants: the runs of a batch are whole sectors, ascend, do not overlap and lie in its range.
-//! The decoder checks all that, and allocates at most [`PLAIN_BYTES_MAX`] for the content.
+//! Invariants: the runs of a batch consist of whole sectors, are in ascending order, do not
+//! overlap, and are within the batch's range. The decoder checks all of that, and allocates at most
+//! [`PLAIN_BYTES_MAX`] for the content.
 
 use super::error::CopyError;
 use bytes::{Buf, BufMut, Bytes};
@@ -23,7 +24,8 @@ const PLAIN_BYTES_MAX: usize =
     HEADER_BYTES + RUNS_MAX * RUN_HEADER_BYTES + REQUEST_BYTES_MAX as usize;
 /// Bytes of an encoded batch. zstd adds less than 1 % to data that does not compress.
 pub const ENCODED_BYTES_MAX: usize = PLAIN_BYTES_MAX + PLAIN_BYTES_MAX / 100;
-/// The fastest regular level. A higher one would limit a link of 10 Gbit/s sooner.
+/// The fastest regular zstd level. A higher one would become the bottleneck sooner on a link of 10
+/// Gbit/s.
 const ZSTD_LEVEL: i32 = 1;
 
 /// Consecutive bytes of a volume with new content.
@@ -35,7 +37,8 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// The pages in which `new`, at byte `offset`, differs from `old`; all if that is unknown.
+    /// The runs of pages in which `new`, which starts at byte `offset`, differs from `old`. If
+    /// `old` is unknown, all pages count as different.
     pub(super) fn differences(offset: u64, new: &Bytes, old: Option<&[u8]>) -> Vec<Self> {
         let mut spans: Vec<(Range<usize>, bool)> = vec![];
         for (start, page) in (0..).step_by(PAGE).zip(new.chunks(PAGE)) {
@@ -63,7 +66,7 @@ impl Run {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
     pub(super) range: Range<u64>,
-    /// The target's content is unknown. What lies between the runs becomes zeros.
+    /// The target's content is unknown, so it must zero the gaps between the runs.
     pub(super) is_full_copy: bool,
     pub(super) data_bytes: u64,
     pub(super) runs: Vec<Run>,
@@ -75,17 +78,19 @@ impl Batch {
         self.range.clone()
     }
 
-    /// Bytes that the source has read for it. They add up to [`super::measure`].
+    /// The bytes that the source has read for this batch. Their sum over all batches equals
+    /// [`super::measure`].
     pub const fn data_bytes(&self) -> u64 {
         self.data_bytes
     }
 
-    /// The part of [`Self::data_bytes`] that it carries. The rest was zeros, or had not changed.
+    /// The part of [`Self::data_bytes`] that the batch carries. The rest was zeros, or had not
+    /// changed.
     pub fn carried_bytes(&self) -> u64 {
         self.runs.iter().flat_map(|run| &run.data).map(|data| data.len() as u64).sum()
     }
 
-    /// Compresses it on another thread, into at most [`ENCODED_BYTES_MAX`].
+    /// Compresses the batch on another thread, into at most [`ENCODED_BYTES_MAX`].
     pub fn encode(&self) -> BoxFuture<'static, Bytes> {
         let batch = self.clone();
         off_thread(move || compress(&batch.to_plain()))
@@ -157,7 +162,7 @@ fn take_flag(plain: &mut Bytes) -> Result<bool, CopyError> {
     require(flag <= 1, "an unknown flag").map(|()| flag == 1)
 }
 
-/// Reads the distance from the start of `within`, and a length.
+/// Reads a range, which is encoded as its offset from the start of `within` and its length.
 fn take_range(plain: &mut Bytes, within: Range<u64>) -> Result<Range<u64>, CopyError> {
     let start = within.start.saturating_add(plain.get_u64_le());
     let end = start.saturating_add(plain.get_u64_le());

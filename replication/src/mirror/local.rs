@@ -1,4 +1,4 @@
-//! Opens this site's volumes as they are stored, so that mirroring needs no key.
+//! Opens this site's volumes without decrypting them, so that mirroring needs no key.
 
 use super::error::Result;
 use crate::copy;
@@ -18,7 +18,8 @@ pub(super) async fn reader(cluster: &Cluster, name: VolumeRef, data_key: u64) ->
     Ok(Volume::open_stored(cluster, &name, OpenMode::ReadOnly, data_key).await?)
 }
 
-/// Answers a question of the MDS, which cannot see data.
+/// Whether a volume differs from a base snapshot. The MDS asks this because it cannot read data
+/// itself.
 pub(super) async fn differs(cluster: &Cluster, check: &m::MirrorCheck) -> Result<bool> {
     let open = |snapshot| reader(cluster, by_id(check.volume, snapshot), check.data_key);
     let volume = open(&check.snapshot).await?;

@@ -1,7 +1,8 @@
-//! The client's half of a connection to a peer, and the probes that use tokens and carry addresses.
+//! The client side of a connection to a peer, and the periodic probes, which complete pairings and
+//! exchange addresses.
 //!
-//! Invariant: one dead, hung or foreign address neither stops a connection nor makes an error
-//! final.
+//! Invariant: a single address that is dead, hung or answered by another cluster neither prevents a
+//! connection nor makes an error permanent.
 
 use super::keyring::{Keyring, Pairing, REFRESH_INTERVAL};
 use super::{HANDSHAKE_TIMEOUT, PeerError, stream};
@@ -15,10 +16,11 @@ use std::convert::Infallible;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-/// The next address is tried after this time, beside those that have not answered (RFC 8305).
+/// After this time the next address is tried, in parallel with the attempts that are still pending
+/// (RFC 8305).
 const HEAD_START: Duration = Duration::from_millis(500);
 const PROBE_INTERVAL: Duration = Duration::from_secs(20);
-/// So much of a peer's refusal is shown.
+/// The maximum length of a peer's refusal that is shown.
 const REFUSAL_CHARS_MAX: usize = 200;
 
 pub(super) async fn connect(
@@ -44,7 +46,8 @@ type Greeted = (PinnedStream, PeerGreeting);
 
 async fn race(pairing: &Pairing, ours: &PeerGreeting) -> Result<Greeted, PeerError> {
     let mut untried: Vec<_> = pairing.addresses.iter().collect();
-    // This spreads the load, and gets around a server that greets but cannot read.
+    // A random order spreads the load, and lets a retry avoid a server that accepts connections but
+    // cannot read volumes.
     rng::shuffle(&mut untried);
     let mut attempts = FuturesUnordered::new();
     let mut errors = vec![];
@@ -92,7 +95,8 @@ async fn attempt(
             Err(PeerError::Refused { name, text, is_final })
         }
         Ok(greeted) => Ok(greeted),
-        // A firewall causes the same kind of error, but through the kernel.
+        // This kind of error means that TLS has rejected the key, unless it has an OS error code.
+        // In that case it comes from a local firewall.
         Err(why) if why.kind() == ErrorKind::PermissionDenied && why.raw_os_error().is_none() => {
             Err(PeerError::Unknown { name, address })
         }
@@ -100,7 +104,7 @@ async fn attempt(
     }
 }
 
-/// Greets each peer now and then, and at once when its keys or addresses change.
+/// Probes each peer periodically, and at once when its keys or addresses change.
 pub(super) async fn probe_all(keyring: &Keyring) -> Infallible {
     let mut pairings = keyring.pairings.subscribe();
     let mut probes = FuturesUnordered::new();

@@ -1,11 +1,12 @@
 //! Authenticated connections to the clusters that this one is paired with (ADR 0049).
 //!
-//! After the TLS handshake, the client and then the server send a greeting. Each end shows the
-//! other's to its own MDS. The first greeting with a token completes the pairing.
+//! After the TLS handshake, the client and then the server send a greeting. Each end passes the
+//! other's greeting to its own MDS for checking. The first greeting that uses a token completes the
+//! pairing.
 //!
-//! Invariants: a [`PeerStream`] exists only after our MDS has accepted the key at its other end.
-//! It carries no more bytes once this process has learned that the keys are gone, or has been
-//! without the MDS for too long to know.
+//! Invariants: a [`PeerStream`] exists only after our MDS has accepted the key of the other end.
+//! The stream stops carrying data once this process learns that the pairing has ended, or has been
+//! cut off from the MDS for too long to rule that out.
 
 mod connect;
 mod keyring;
@@ -28,16 +29,17 @@ use tokio::sync::{Mutex, mpsc};
 
 /// Open streams from one peer to one snapclone.
 pub const PEER_STREAMS_MAX: usize = 64;
-/// For TCP, TLS and the greetings together. The other site may be electing an MDS leader.
+/// The timeout for TCP, TLS and the greetings together. It allows for an MDS election at the other
+/// site.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why there is no connection to a peer.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
-    /// We have no keys for it.
+    /// This cluster has no keys for the peer.
     #[error("the peer is not paired; see: ogee peer ls")]
     Unpaired,
-    /// It has told us no address.
+    /// The peer has announced no address.
     #[error("peer {name} has no address; give one: ogee peer set {name} --address HOST")]
     NoAddress {
         /// Our name for it.
@@ -64,23 +66,23 @@ pub enum PeerError {
         /// One of them.
         address: String,
     },
-    /// It has said no.
+    /// The peer has refused the connection.
     #[error("peer {name} refuses, and says: {text}")]
     Refused {
         /// Our name for it.
         name: String,
-        /// Its words, made safe to print.
+        /// The peer's reason, made safe to print.
         text: String,
-        /// Whether trying again is of no use.
+        /// Whether retrying is pointless.
         is_final: bool,
     },
-    /// Our own MDS is away, or refuses the peer.
+    /// Our own MDS is unreachable, or refuses the peer.
     #[error(transparent)]
     Mds(#[from] MdsCallError),
 }
 
 impl PeerError {
-    /// Whether it lasts until an admin acts.
+    /// Whether the error persists until an admin acts.
     pub const fn is_final(&self) -> bool {
         match self {
             Self::Unpaired | Self::Unknown { .. } => true,
@@ -106,7 +108,8 @@ impl Peers {
         Self { keyring: Arc::new(Keyring::new(mds)), arrivals, arrived: Arc::new(arrived.into()) }
     }
 
-    /// Follows the keys, completes pairings, probes the peers, and listens once there is one.
+    /// Follows the keys in the MDS, completes pairings and probes the peers. Listens for
+    /// connections once there is a peer.
     pub fn run(&self, listen: Listen) -> BoxFuture<'static, Infallible> {
         let Self { keyring, arrivals, .. } = self.clone();
         Box::pin(async move {

@@ -1,8 +1,8 @@
 //! Takes snapshots while the guests of the volumes have their file systems frozen.
 //!
-//! Invariants: a freeze that fails never fails the snapshots, which are then crash-consistent. A
+//! Invariants: a failed freeze never fails the snapshots, which are then only crash-consistent. A
 //! snapshot gets the label `frozen=true` only after its guest is known to have stayed frozen. The
-//! guest's host thaws it even if this process dies.
+//! guest's host thaws the guest even if this process dies.
 
 use super::{Result, take_snapshots};
 use futures_util::future::join_all;
@@ -42,7 +42,8 @@ pub async fn take_frozen_snapshots(
         if frozen == Ok(true) {
             return ask(mds, thaw).await;
         }
-        // This only withdraws the request, which would otherwise expire.
+        // A failure is harmless, because this call only withdraws the freeze request, which would
+        // expire anyway.
         drop(mds.freeze_vm(thaw).await);
         frozen
     });
@@ -61,8 +62,8 @@ pub async fn take_frozen_snapshots(
     Ok((snapshots, warnings))
 }
 
-/// The VMs by tenant and UUID. A volume that cannot be looked up is left to the snapshot, which
-/// then fails with the proper error.
+/// The VMs that own the volumes, by tenant and UUID. A volume that cannot be looked up is skipped,
+/// because taking its snapshot will fail with the proper error.
 async fn guests_of(mds: &MdsClient, volumes: &[String]) -> BTreeMap<(String, String), Guest> {
     let stat = |path: &String| mds.stat_volume(m::StatVolumeRequest { path: path.clone() });
     let mut guests = BTreeMap::new();

@@ -1,7 +1,9 @@
-//! Backs up the snapshots that a clone was made from, so that it can come back as a clone.
+//! Backs up the snapshots from which a clone was made, so that the clone can be restored as a
+//! clone.
 //!
-//! Invariants: if the nearest parent has a backup, finding that is the only cost. Of the backups
-//! that miss one parent, only the one with the MDS's claim copies it, and the others wait.
+//! Invariants: if the nearest parent already has a backup, the only cost is to look it up. If
+//! several backups need the same missing parent, only the one that holds the MDS's claim copies it,
+//! and the others wait.
 
 use super::{Backup, BackupError, Result, failed};
 use crate::catalog::{Scope, Start};
@@ -19,12 +21,12 @@ use std::time::Duration;
 
 /// Pause between two requests for a claim, and between its renewals.
 const CLAIM_INTERVAL: Duration = Duration::from_millis(500);
-/// The holder of a claim may have a far lower bandwidth limit. After this time a backup copies the
-/// parent too, and reuses the blocks that the holder has stored.
+/// How long to wait for the holder of a claim, which may have a far lower bandwidth limit. After
+/// this time a backup copies the parent too, and reuses the blocks that the holder has stored.
 const CLAIM_WAIT_MAX: Duration = Duration::from_mins(10);
 
 impl Backup<'_> {
-    /// The backup of the snapshot's nearest clone parent, which this makes if need be.
+    /// The backup of the snapshot's nearest clone parent. Makes that backup if it does not exist.
     pub(super) fn parent_of<'a>(
         &'a self,
         snapshot: &'a m::Snapshot,
@@ -32,7 +34,8 @@ impl Backup<'_> {
         Box::pin(async move {
             let request = m::SnapshotRequest { snapshot: snapshot.id };
             let parents = match self.cluster.mds().list_clone_parents(request).await {
-                // A host may back up a snapshot that it reads, but reaches no parents.
+                // A host may back up a snapshot that it can read, but has no access to the
+                // snapshot's parents.
                 Err(error) if error.kind == MdsErrorKind::Denied => return Ok(None),
                 listed => listed.map_err(failed(format!("look up {}", snapshot.volume_path)))?,
             };
@@ -86,12 +89,13 @@ impl Backup<'_> {
     }
 
     async fn copy_parent(&self, parent: &m::Snapshot, below: Option<BackupId>) -> Result<BackupId> {
-        // The last holder of the claim may have made it.
+        // The previous holder of the claim may have made the backup meanwhile.
         if let Some(id) = self.existing(parent).await? {
             return Ok(id);
         }
         let mut source = self.source(parent, below).await?;
-        // A template's own backups are newer than this snapshot, and have most of its blocks.
+        // Deduplicate against the backup that the parent was restored from, or else against the
+        // newest backup of its volume, which probably has most of this snapshot's blocks.
         let later = self.repo.entries(&Scope::Volume(source.disk), Start::Newest, 1).await?;
         let restored_from = parent.origin.as_ref().map(|origin| BackupId(origin.backup));
         source.related = restored_from.or(later.first().map(|it| it.key.id)).or(source.related);
@@ -116,7 +120,8 @@ struct ParentClaim<'a> {
 }
 
 impl ParentClaim<'_> {
-    /// Returns `false` only if the MDS knows of another holder. A claim merely saves work.
+    /// Requests, renews or releases the claim. Returns `false` only if the MDS knows of another
+    /// holder. An error counts as success, because the claim only avoids duplicate work.
     async fn ask(&self, release: bool) -> bool {
         let &Self { mds, snapshot, claimant } = self;
         let reply = mds.claim_parent(m::ClaimParentRequest { snapshot, claimant, release }).await;

@@ -7,10 +7,12 @@ use ogee_proto::{MdsErrorKind, mds as m};
 use std::convert::Infallible;
 use std::time::Duration;
 
-/// The MDS waits twelve times as long.
+/// How often temporary snapshots are renewed. The MDS deletes them after twelve times as long
+/// without a renewal.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Gives all `volumes` a snapshot `name` of one instant, or none of them. Returns them in order.
+/// Atomically takes a snapshot called `name` of all `volumes`, at one consistency point. Returns
+/// the snapshots in the order of the volumes.
 pub async fn take_snapshots(
     mds: &MdsClient,
     volumes: &[String],
@@ -51,7 +53,8 @@ pub async fn renew_snapshots(mds: &MdsClient, taken: &[m::Snapshot]) -> Infallib
 
 /// Deletes a temporary snapshot, unless it or its volume is gone.
 pub async fn delete_snapshot(mds: &MdsClient, volume: &str, name: &str) -> Result<()> {
-    // An operator may make this call, and a temporary snapshot never enters the trash.
+    // Use the trash call, because operators may make it too. It deletes a temporary snapshot at
+    // once, without putting it into the trash.
     let request = m::DeleteSnapshotRequest { path: volume.into(), name: name.into() };
     match mds.trash_snapshot(request).await {
         Err(error) if error.kind == MdsErrorKind::NotFound => Ok(()),

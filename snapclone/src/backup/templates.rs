@@ -1,7 +1,7 @@
-//! Lets a template's snapshots come back after a disaster, even if they have no clones yet.
+//! Makes a template's snapshots restorable after a disaster, even if they have no clones yet.
 //!
-//! Most templates are not written after their snapshot, so a backup of the volume is also one of
-//! that snapshot. Shared snapshots get backups of their own.
+//! Most templates are not written after their snapshot, so a backup of the volume is also a backup
+//! of that snapshot. Shared snapshots get backups of their own.
 
 use super::parents::also_fails_clone;
 use super::{Backup, Result, failed};
@@ -23,7 +23,8 @@ impl Backup<'_> {
         Ok(all)
     }
 
-    /// For a policy: the backups of the shared ones, which this makes if need be.
+    /// The backups of the shared snapshots among `earlier`, which are made if they do not exist.
+    /// Only a policy's backups do this.
     pub(super) async fn copy_shared(&self, earlier: &[m::Snapshot]) -> Result<Vec<BackupId>> {
         let by_policy = matches!(self.reason, BackupReason::Policy(_));
         let mut backups = vec![];
@@ -48,8 +49,8 @@ impl Backup<'_> {
     }
 }
 
-/// The last of `earlier` that a user has taken, if it has the same content as `snapshot`. That is
-/// open as `volume`.
+/// The last snapshot in `earlier` that a user has taken, if it has the same content as `snapshot`.
+/// `volume` is `snapshot`, opened for reading.
 pub(super) async fn unchanged_since<'a>(
     volume: &Volume,
     snapshot: &m::Snapshot,

@@ -6,7 +6,7 @@ use ogee_common::name::NameError;
 
 pub(crate) type Result<T, E = RestoreError> = std::result::Result<T, E>;
 
-/// A failed restore. Unless the answer to its last step was lost, its target is unchanged.
+/// A failed restore. Its target is unchanged, unless the reply to the final commit was lost.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the variants and their fields")]
 pub enum RestoreError {

@@ -1,10 +1,10 @@
 //! Finds the keys for S3, as Amazon's tools do.
 //!
-//! Keys that the cluster or a recovery file holds, or else a named file or profile, are the only
-//! source. Otherwise the first of these counts: the environment,
-//! the default profile, a web identity token, the container's role, the instance's role. The S3
-//! client asks again before keys expire, and every 15 minutes for keys that never do. Files are
-//! read anew each time, so keys can be rotated without a restart.
+//! If the cluster or a recovery file holds keys, or else if a file or profile is named, that is the
+//! only source. Otherwise the first of these is used: the environment, the default profile, a web
+//! identity token, the container's role, the instance's role. The S3 client asks again before keys
+//! expire, and every 15 minutes for keys that never do. Files are read anew each time, so keys can
+//! be rotated without a restart.
 
 use super::{S3Options, http, variable};
 use crate::access::{S3Keys, Secret};
@@ -27,7 +27,8 @@ use std::time::{Duration, UNIX_EPOCH};
 const VERB: &str = "read credentials";
 /// The S3 client asks for the cluster's keys again before they are this old.
 const CLUSTER_KEYS_LIFE: Duration = Duration::from_mins(5);
-/// Requests wait for a renewal, so an MDS that is away must not delay it for long.
+/// How long to wait for new keys from the MDS. S3 requests wait meanwhile, so an unreachable MDS
+/// must not delay them for long.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -120,7 +121,8 @@ impl ProvideCredentials for KeySource {
         future::ProvideCredentials::new(async {
             let keys = Box::pin(self.load()).await;
             let has_loaded = self.has_loaded.fetch_or(keys.is_ok(), Relaxed);
-            // A metadata service that is down for a moment looks like a host that has none.
+            // If keys were loaded before, report a transient error. A metadata service that is down
+            // for a moment looks the same as a host that has none.
             keys.map_err(|e| if has_loaded { CredentialsError::provider_error(e) } else { e })
         })
     }

@@ -1,8 +1,9 @@
-//! The HTTP client below the S3 library. Unlike the library's own, it shows a request's progress.
+//! The HTTP client below the S3 library. Unlike the library's own client, it exposes the progress
+//! of a request.
 //!
-//! A socket's buffer takes a whole block at once, and a thin link then needs minutes to send it. So
-//! only the kernel knows whether an upload moves. Invariant: a connection carries one request at a
-//! time (HTTP/1.1), so its counters are those of that request.
+//! A socket's buffer accepts a whole block at once, and a slow link may then need minutes to send
+//! it. So only the kernel's TCP counters show whether an upload is progressing. Invariant: a
+//! connection carries one request at a time (HTTP/1.1), so its counters are those of that request.
 
 use super::S3Options;
 use crate::error::{RepoError, RepoErrorKind, Result};
@@ -40,9 +41,11 @@ use tower::util::BoxCloneSyncService;
 
 /// Timeout for TCP's handshake.
 const S3_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pool continues with a handshake or a write after its request is gone. This ends a hung one.
+/// The connection pool continues a handshake or a write even after its request has been dropped.
+/// This timeout ends such an operation if it hangs.
 const S3_ORPHAN_TIMEOUT: Duration = Duration::from_secs(120);
-/// The library gives the metadata service 2 s. A busy host would then seem to have no role.
+/// The minimum timeout for fetching keys. The library allows the metadata service only 2 s, so a
+/// busy host would seem to have no role.
 const KEYS_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
@@ -65,7 +68,8 @@ impl RequestWatch {
         Some(info.tcpi_bytes_acked + info.tcpi_bytes_received)
     }
 
-    /// Resets the connection. After a mere close, the kernel would send the rest beside the retry.
+    /// Resets the connection. After a normal close, the kernel would keep sending the buffered
+    /// data, in competition with the retry.
     pub(super) fn reset(&self) {
         let Some(socket) = self.socket() else { return };
         let socket = socket.lock();
@@ -193,7 +197,7 @@ type Dialer = BoxCloneSyncService<Uri, MaybeHttpsStream<WatchedSocket>, BoxError
 struct ConnectionPool {
     pool: Client<Dialer, SdkBody>,
     clock: ServerClock,
-    /// Until the head of the answer. Only requests for keys have one.
+    /// The timeout until the response's headers arrive. Only requests for keys have one.
     timeout: Option<Duration>,
 }
 

@@ -1,7 +1,8 @@
 //! Versions and Object Lock.
 //!
-//! Invariants: a key's history is whole, even if it spans pages. The version at which the next page
-//! starts is not handed out before that page is read, so callers may delete what they get.
+//! Invariants: a key's history is complete, even if it spans several pages of a listing. The
+//! version at which the next page starts is not returned before that page has been read, so callers
+//! may delete the versions that they get.
 
 use super::{PAGE_KEYS, Put, S3Backend, code, failed, list_failed, status, unavailable, unix_ms};
 use crate::error::{RepoErrorKind, Result};
@@ -18,11 +19,11 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// What servers say of a bucket or a version without a lock.
+/// The error codes with which servers report that a bucket or a version has no lock.
 const NO_LOCK: [&str; 2] =
     ["ObjectLockConfigurationNotFoundError", "NoSuchObjectLockConfiguration"];
 
-/// Where a page of versions starts, in the server's words.
+/// The server's markers for the start of a page of versions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct PageStart {
     key: Option<String>,
@@ -63,8 +64,8 @@ impl SplitHistory {
         }
     }
 
-    /// Newest first. Versions keep the server's order: the dates of concurrent puts may contradict
-    /// it.
+    /// Merges the versions and delete markers, newest first. Versions keep the server's order,
+    /// because the dates of concurrent puts may contradict it.
     fn merge(self) -> Vec<ObjectVersion> {
         let mut merged = Vec::from_iter(self.latest);
         let mut markers = self.markers.into_iter().peekable();
@@ -78,8 +79,8 @@ impl SplitHistory {
     }
 }
 
-/// Fails a listing without its closing tag. The library accepts one, and this kind has no key
-/// count.
+/// Fails a listing that lacks its closing XML tag. The library accepts a truncated listing, and a
+/// listing of versions has no key count that would reveal it.
 #[derive(Debug)]
 struct WholeListing;
 
@@ -105,7 +106,8 @@ impl Intercept for WholeListing {
 }
 
 impl S3Backend {
-    /// Whether the bucket keeps versions, or once did. Keys that cannot find out assume so.
+    /// Whether the bucket keeps versions, or once did. If the credentials cannot find out, the
+    /// answer is yes.
     pub(crate) async fn is_versioned(&self) -> Result<bool> {
         if self.facts.has_versions.load(Relaxed) {
             return Ok(true);
@@ -120,7 +122,8 @@ impl S3Backend {
             match self.client.get_bucket_versioning().bucket(&self.bucket).send().await {
                 Ok(answer) => Ok(Some(answer.status.is_some_and(|s| !s.as_str().is_empty()))),
                 Err(e) if status(&e) == Some(501) => Ok(Some(false)),
-                // The keys may not ask, or the answer is unreadable, like moto's. Then a put tells.
+                // The credentials may not ask, or the answer is unreadable, as with moto. The reply
+                // to a put then shows whether the bucket has versions.
                 Err(e) if matches!(status(&e), Some(200 | 400 | 403 | 405)) => Ok(None),
                 Err(e) => Err(failed(verb, &url, e)),
             }
@@ -144,7 +147,8 @@ impl S3Backend {
         Ok(first.filter(|history| history[0].key == key).unwrap_or_default())
     }
 
-    /// The history of each key, in the order of keys. The caller expects to take `wanted` of them.
+    /// The history of each key, in key order. `wanted` is how many the caller expects to take,
+    /// which determines the page size.
     pub(crate) fn histories(
         &self,
         prefix: &str,
@@ -248,7 +252,8 @@ impl S3Backend {
             }
         };
         match self.retry_policy.call("delete", key, attempt).await {
-            // Not every server says why it refuses.
+            // Not every server says why it refuses a deletion, so check whether the version is
+            // locked.
             Err(e) if e.kind == RepoErrorKind::Denied => {
                 let refused_unix_ms = self.clock.unix_ms().unwrap_or(u64::MAX);
                 match self.lock_of(version).await {
@@ -327,7 +332,8 @@ impl S3Backend {
     }
 }
 
-/// Servers have no common error code for a locked version.
+/// Whether an error message refers to a lock. Servers have no common error code for a locked
+/// version.
 fn names_a_lock(message: &str) -> bool {
     message.contains("object lock") || message.contains("WORM")
 }

@@ -22,7 +22,8 @@ const METRICS_PORT: u16 = 9300;
 /// Concurrent tasks per snapclone. Each keeps 16 blocks in memory.
 const SNAPCLONE_TASKS_MAX: usize = 64;
 
-/// An instance names its own and the cluster's repositories in one call, and each get half of it.
+/// The maximum number of repositories in the file. An instance lists these and the cluster's
+/// repositories in a single call, so each kind gets half of that call's limit.
 const REPOSITORIES_MAX: usize = SERVICE_TASK_CHOICES_MAX / 2;
 
 /// The configuration of one instance.
@@ -35,7 +36,8 @@ pub struct SnapcloneConfig {
     /// Maximum number of concurrent tasks. As many restores may run beside them. Default: 4.
     #[serde(default = "default_tasks")]
     pub tasks: usize,
-    /// Repositories besides those of the cluster, or this host's own way to one of those.
+    /// Repositories in addition to those of the cluster, or this host's own settings for one of the
+    /// cluster's.
     #[serde(rename = "repository", default)]
     pub repositories: Vec<RepositoryConfig>,
     /// TLS to the cluster, with a client certificate. Off by default. See [`TlsConfig`].
@@ -182,7 +184,8 @@ impl SnapcloneConfig {
         let is_public =
             std::fs::metadata(path).is_ok_and(|it| it.is_file() && it.mode() & 0o006 != 0);
         match ogee_config::load::<Self, _>(path, |_| Ok(())) {
-            // The error would quote a line, and errors are logged.
+            // Remove the quoted line from the error, because it may contain a secret and errors are
+            // logged.
             Err(ConfigError::Syntax(mut error)) if !is_public => {
                 error.set_input(None);
                 Err(ConfigError::Syntax(error))

@@ -2,10 +2,11 @@
 //!
 //! Guests share the repository and the chunkservers, and suffer when either slows down, whatever
 //! the cause. Like TCP, the hydrator halves its window when latency is far above the recent
-//! minimum, and otherwise adds one block per round. With a window below one block, it pauses after
-//! each. The bandwidth throttle applies separately. Only requests of a similar size are compared:
-//! on a thin link, a block that compresses well is much quicker than the others. Reads and
-//! copy-ups have a window each, so that busy chunkservers do not leave such a link idle.
+//! minimum, and otherwise adds one block per round trip. With a window below one block, it pauses
+//! after each block. The bandwidth throttle applies separately. Only requests of a similar size are
+//! compared, because on a slow link a block that compresses well is much quicker than the others.
+//! Reads and copy-ups have separate windows, so that busy chunkservers do not leave such a link
+//! idle.
 //!
 //! Invariants: the hydrator never stops. Latency is averaged over about eight replies, which
 //! smooths out a single slow one. The minimum expires after one to two [`FLOOR_LASTS`], so

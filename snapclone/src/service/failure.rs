@@ -58,7 +58,7 @@ impl TaskFailure {
         if passes { Self::Passing(text) } else { Self::Final(text) }
     }
 
-    /// Whether no owner will try the backup again.
+    /// Whether this failure ends the backup, so that no worker will retry it.
     pub(super) const fn ends_backup(&self, is_last_attempt: bool) -> bool {
         match self {
             Self::Final(_) => true,

@@ -1,9 +1,9 @@
-//! Reads a repository's indexes in turn, so that a damaged one shows before a restore needs it.
-//! It also reads the damage marks, because a command on another host may have left them without
-//! telling this cluster.
+//! Reads a repository's indexes in rotation, so that a damaged one is found before a restore needs
+//! it. It also reads the damage marks, because a command on another host may have written them
+//! without telling this cluster.
 //!
-//! Invariants: a round costs a bounded number of requests and bytes, and writes nothing. A finding
-//! stands until that index is gone or readable, or until the mark is gone.
+//! Invariants: each step costs a bounded number of requests and bytes, and writes nothing. A backup
+//! is reported as damaged until its index is gone or readable, or until its mark is gone.
 
 use crate::error::{RepoErrorKind, Result};
 use crate::index::BackupId;
@@ -13,17 +13,20 @@ use ogee_common::rng;
 use std::collections::BTreeSet;
 
 const INDEXES_PER_ROUND: usize = 32;
-/// On average. The index of a large volume has megabytes, and clouds charge for each.
+/// The average number of bytes that one step may read. The index of a large volume has megabytes,
+/// and cloud storage charges for downloads.
 const BYTES_PER_ROUND: u64 = 256 << 10;
-/// More are found as these are removed.
+/// The maximum number of damaged backups that are reported. Further ones are found once these have
+/// been removed.
 const DAMAGED_MAX: usize = 16;
 
 pub(super) struct IndexPatrol {
     /// The key that was read last.
     after: String,
-    /// The bytes that count against the budget of this round and later ones.
+    /// The bytes that count against the budget of this step and later ones.
     spent_bytes: u64,
-    /// The storage has failed to deliver it. Every round tries it, so the job keeps failing.
+    /// An index that the storage has failed to deliver. Every step retries it, so that the job
+    /// keeps being reported as failing.
     unreadable: Option<BackupId>,
     /// The backups whose indexes are damaged.
     damaged: BTreeSet<BackupId>,
@@ -34,7 +37,8 @@ pub(super) struct IndexPatrol {
 }
 
 impl IndexPatrol {
-    /// Begins anywhere, so that a daemon which often restarts still reads all.
+    /// Starts at a random index, so that a daemon which restarts often still reads all of them
+    /// eventually.
     pub(super) fn new() -> Self {
         let after = index_key(BackupId(rng::nonzero_u64()));
         Self {
@@ -62,7 +66,7 @@ impl IndexPatrol {
         let after = self.after_mark.as_deref();
         let page = repo.backend.page(DAMAGED, after, INDEXES_PER_ROUND).await?;
         let mut found = vec![];
-        // A mark outlives its backup.
+        // Check that the backup still exists, because a mark is not deleted with its backup.
         for key in page.iter().filter_map(|object| BackupKey::parse(&object.key)) {
             if repo.backend.exists(&index_key(key.id)).await? {
                 self.marked.extend((self.marked.len() < DAMAGED_MAX).then_some(key));

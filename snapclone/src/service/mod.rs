@@ -1,5 +1,5 @@
 //! The service: a stateless daemon that runs tasks from the MDS. Any number of instances may run.
-//! The crate `ogee-console` adds the REST API and Curve's API to it.
+//! The crate `ogee-rest-api` adds the REST API and Curve's API to it.
 //!
 //! | file | contents |
 //! | --- | --- |

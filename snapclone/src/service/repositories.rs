@@ -24,7 +24,8 @@ use tokio::task::{AbortHandle, JoinSet};
 
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 const WATCH_EVERY: Duration = Duration::from_secs(60);
-/// Wrong keys never pass by themselves, so status should show them soon, and also their repair.
+/// How soon a repository with wrong keys is checked again. That error never clears by itself, so
+/// status should show both it and its repair promptly.
 const WRONG_KEYS_RETRY: Duration = Duration::from_secs(5);
 
 /// Keeps one check running for each repository.
@@ -84,13 +85,15 @@ impl RepositoryWatch {
         }
     }
 
-    /// Takes over the cluster's repositories, and returns their revisions by name.
+    /// Reports the checks to the MDS, and adopts the cluster's repositories from the reply. Returns
+    /// their revisions by name.
     async fn report(&self, checks: Vec<RepositoryCheck>) -> Option<BTreeMap<String, u64>> {
         let report = RepositoriesReport { owner: self.owner, host: self.host.clone(), checks };
         let reply = self.mds.report_repositories(report).await;
         let step = self.metrics.jobs.begin("repositories");
         match &reply {
-            // An MDS that is away is a problem of its own.
+            // Do not count an unreachable MDS as a failure of this job, because it is reported
+            // separately.
             Err(error) if !error.kind.passes() => step.fail(error),
             _ => step.succeed(),
         }
@@ -159,11 +162,13 @@ impl WatchedRepository {
         let why = found.as_ref().err().map(|error| not_opened(name, error)).unwrap_or_default();
         if found.is_ok() {
             step.succeed();
-            // The next step is a minute away, which is too long for status to show a solved problem.
+            // Clear the job's failure now. The next check is a minute away, which is too long for
+            // status to show a solved problem.
             jobs.rest(&job);
         } else {
             step.fail(&why);
-            // A backend keeps the credentials that it has read, even if they are refused.
+            // Drop the backend if access was denied, because it would keep using the refused
+            // credentials.
             self.backend
                 .take_if(|_| found.as_ref().is_err_and(|e| e.kind == RepoErrorKind::Denied));
         }

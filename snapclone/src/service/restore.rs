@@ -68,7 +68,8 @@ pub(super) async fn undo(job: &Job<'_>, task: &RestoreTask) -> Result<Option<Val
         record_deletion(job, m::DeletionKind::RestoreUndone, text).await?;
         staging(job, &target).delete(&left).await?;
     }
-    // Only now can no commit succeed that is still on its way.
+    // Check for a commit only after deleting the staging volume, because until then a commit that
+    // is still in flight could succeed.
     committed(job, &target).await
 }
 
@@ -92,7 +93,7 @@ fn staging<'a>(job: &'a Job<'_>, target: &'a RestoreTarget<'_>) -> Staging<'a> {
     Staging { mds: job.cluster.mds(), target, driver: job.lease }
 }
 
-/// The task's result, if the target has what was staged.
+/// The task's result, if the staged content has been committed to the target.
 async fn committed(job: &Job<'_>, target: &RestoreTarget<'_>) -> Result<Option<Value>> {
     let Some(noted) = job.lease.noted().staging else { return Ok(None) };
     let mds = job.cluster.mds();
@@ -121,7 +122,8 @@ impl RestoreDriver for Lease {
         Some(self.task().to_string())
     }
 
-    /// An owner that died before its note has left a volume that nobody has used.
+    /// Whether an existing staging volume may be reused. An earlier owner that died before noting
+    /// its volume has left one that nobody has attached.
     fn adopts(&self, volume: &m::Volume) -> bool {
         Lease::noted(self).staging.is_none() && volume.attach_epoch == 0 && volume.owner.is_none()
     }
@@ -157,7 +159,8 @@ impl From<RestoreError> for TaskFailure {
         match error {
             RestoreError::Transfer(error) => error.into(),
             RestoreError::Open(error) => Self::open("open the volume", error),
-            // After a salvage, the next attempt compares everything again.
+            // A salvage fences the restore. Retry, because the next attempt compares everything
+            // again.
             RestoreError::Call { error, .. } if error.kind == MdsErrorKind::Fenced => {
                 Self::Passing(error.message)
             }

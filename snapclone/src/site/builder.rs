@@ -1,9 +1,10 @@
 //! Builds one volume of a site under a staging name. Every step can be repeated.
 //!
-//! A *template* is a volume that gets snapshots back. Its oldest content is an ordinary restore.
-//! Each later one is restored as a clone of the snapshot before, and then becomes its head.
-//! Invariants: a snapshot gets its origin only if it has exactly that backup's content. Calls that
-//! change content use the staging name, so they cannot reach a finished volume.
+//! A *template* is a volume that is restored with its snapshots. Its oldest content is an ordinary
+//! restore. Each later content is restored as a clone of an earlier snapshot, and then replaces the
+//! template's head. Invariants: a snapshot gets its origin only if it has exactly that backup's
+//! content. Calls that change content use the staging name, so they cannot affect a finished
+//! volume.
 
 use super::plan::{PlannedSnapshot, SitePlan, VolumeWork};
 use super::restore::{SiteProgress, SiteRestore};
@@ -22,7 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 type Result<T> = std::result::Result<T, RestoreError>;
 
-/// The name of a snapshot that exists only until its clones do.
+/// The name of a temporary snapshot, which is deleted once its clones have been created.
 pub(super) fn scaffold_name(backup: BackupId) -> String {
     format!("parent-{backup}")
 }
@@ -57,7 +58,8 @@ impl RestoreDriver for Driver<'_> {
 impl<'a> Builder<'a> {
     pub(super) fn new(site: &'a SiteRestore<'a>, plan: &SitePlan) -> Self {
         let mut snapshots = plan.snapshots.clone();
-        // These count only once they are found in the right template.
+        // Forget the snapshots that the plan builds. Each counts as restored only once it has been
+        // found in the right template.
         for planned in plan.work.values().flat_map(|work| &work.snapshots) {
             snapshots.remove(&planned.backup.id);
         }
@@ -164,7 +166,8 @@ impl<'a> Builder<'a> {
             let snapshots = self.snapshots.lock();
             snapshots.get(&other.backup.id).is_some_and(|known| known.layer == template.layer)
         };
-        // Nothing writes to a head once it has a snapshot.
+        // Nothing writes to the head once it has a snapshot, so the head still has that snapshot's
+        // content, which is the wanted one.
         if earlier.iter().any(|other| other.backup.root == backup.root && is_head(other)) {
             self.site.progress.advance(backup.size_bytes);
             return Ok(template);
@@ -178,7 +181,8 @@ impl<'a> Builder<'a> {
         };
         let replaced = self.mds().replace_content(request).await.context("replace its content")?;
         self.purge_former_heads(&template.path).await?;
-        // A second restore may have put an unfinished copy under the same name.
+        // Check the layer, because a concurrent restore may have put an unfinished copy under the
+        // same staging name.
         let template = replaced.volume.filter(|volume| volume.layer == staged.layer);
         template.ok_or_else(|| RestoreError::StagingGone { path: work.template_path() })
     }
@@ -256,7 +260,7 @@ impl<'a> Builder<'a> {
             survey.found_damaged(index.key());
         }
         let staged = staged.map_err(|error| match error {
-            // The plan found the name free, so a second restore was faster.
+            // The name was free when the plan was made, so a concurrent restore has taken it.
             RestoreError::Exists { path } => RestoreError::Appeared { path },
             other => other,
         })?;
@@ -264,7 +268,7 @@ impl<'a> Builder<'a> {
         if let Some(warning) = staged.result.warning {
             self.warning.lock().get_or_insert(warning);
         }
-        // A clone has got its parent's wrapping, and the site's record may know a newer one.
+        // A clone inherits its parent's wrapped key, but the site record may have a newer one.
         if staged.volume.key != work.settings.key {
             let key = work.settings.key.clone();
             let request = m::RekeyVolumeRequest { volume: staged.volume.id, key };
@@ -278,7 +282,8 @@ impl<'a> Builder<'a> {
         self.mds().set_origin(request).await.context("record its origin").map(drop)
     }
 
-    /// Takes a template's former heads out of the trash. Its snapshots have their content.
+    /// Purges a template's former heads from the trash. They are not needed, because its snapshots
+    /// have the same content.
     async fn purge_former_heads(&self, path: &str) -> Result<()> {
         let trash = self.mds().list_trash().await.context("list the trash")?.items;
         for item in trash.iter().filter(|it| it.path == path && !it.rolled_back_to.is_empty()) {

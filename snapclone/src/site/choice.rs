@@ -1,7 +1,8 @@
-//! Chooses the volumes that come back, their names, and a backup for each.
+//! Chooses the volumes to restore, their names, and a backup for each.
 //!
-//! Invariants: a volume is left out as deleted only if a record that is newer than all its backups
-//! lacks it. No volume gets an older backup than its newest without a [`SiteNote`].
+//! Invariants: a volume is treated as deleted only if it is missing from a site record that is
+//! newer than all its backups. No volume is restored from a backup other than its newest without a
+//! [`SiteNote`].
 
 use super::note::SiteNote;
 use super::settings::VolumeSettings;
@@ -20,7 +21,7 @@ use std::sync::Arc;
 /// Indexes that are read at once.
 const READS_PARALLEL: usize = 32;
 
-/// A volume that comes back.
+/// A volume that will be restored.
 #[derive(Debug, Clone)]
 pub(super) struct Chosen {
     pub path: String,
@@ -28,10 +29,10 @@ pub(super) struct Chosen {
     pub backup: Arc<Index>,
     /// When it had this path and these settings.
     pub seen_unix_ms: u64,
-    /// Its newest backup, whatever that is worth.
+    /// The volume's newest backup, even if that is damaged.
     newest: BackupId,
     newest_is_good: bool,
-    /// The record knows of a still newer one.
+    /// The site record knows of a still newer backup, which is no longer in the repository.
     newer_is_gone: bool,
 }
 
@@ -40,7 +41,8 @@ impl Chosen {
         self.settings.owner.as_ref().filter(|owner| owner.kind == OwnerKind::Vm)
     }
 
-    /// Whether it gives up a newer backup, to be of the same point as `other`.
+    /// Whether this volume should give up a newer backup in order to be restored to the same
+    /// consistency point as `other`.
     fn follows(&self, other: &Self) -> bool {
         let by_policy = |volume: &Self| matches!(volume.backup.reason, BackupReason::Policy(_));
         self.vm().zip(other.vm()).is_some_and(|(own, other)| own.is(other))
@@ -48,11 +50,11 @@ impl Chosen {
     }
 }
 
-/// What becomes of a cluster's volumes. The keys are their ids there.
+/// The decisions about a cluster's volumes. The keys are their ids in that cluster.
 #[derive(Debug, Default)]
 pub(super) struct Choice {
     pub volumes: BTreeMap<u64, Chosen>,
-    /// Why a volume that is not deleted does not come back.
+    /// The volumes that were not deleted but cannot be restored, with the reasons.
     pub missing: BTreeMap<u64, SiteNote>,
     /// Deleted volumes that still have backups.
     pub deleted: usize,
@@ -89,7 +91,8 @@ impl Choice {
         Ok(choice)
     }
 
-    /// A volume's newest good backup whose point the rest of its group has too.
+    /// A volume's newest good backup for whose consistency point all other volumes of the group
+    /// have a good backup too.
     async fn complete(&self, survey: &Survey, id: u64) -> Result<Option<Arc<Index>>> {
         'backups: for entry in survey.of(id) {
             let BackupState::Good(backup) = survey.state(&entry.key).await? else { continue };
@@ -103,14 +106,15 @@ impl Choice {
         Ok(None)
     }
 
-    /// The volumes of a backup's group that come back.
+    /// The volumes of a backup's group that will be restored.
     fn members(&self, backup: &Index) -> Vec<u64> {
         let all = backup.group.iter().flat_map(|group| &group.members).map(|disk| disk.volume.0);
         all.filter(|id| self.volumes.contains_key(id)).collect()
     }
 
-    /// Takes volumes back to the point of their group. Those that are `restored` already keep their
-    /// backup, and decide for the others.
+    /// Chooses older backups where needed, so that the volumes of a group are restored to one
+    /// consistency point. Volumes that are already `restored` keep their backups, and determine the
+    /// point for the others.
     pub(super) async fn align(
         &mut self,
         survey: &Survey,
@@ -173,8 +177,9 @@ impl Choice {
         self.notes.extend(split.into_iter().map(|vm| SiteNote::SplitVm { vm }));
     }
 
-    /// A name belongs to the volume that had it last, or to a folder. The other volume was renamed
-    /// or deleted, and nothing says which.
+    /// Renames volumes whose paths collide. A path goes to a folder of that name, or else to the
+    /// volume that had it last. The other volume was renamed or deleted, but the repository does
+    /// not show which.
     fn make_names_unique(&mut self) {
         let folders = self.volumes.values().flat_map(|volume| folders_of(&volume.path));
         let mut taken: BTreeSet<String> = folders.map(str::to_owned).collect();
@@ -195,7 +200,8 @@ pub(super) fn folders_of(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/').map(|(slash, _)| &path[..slash])
 }
 
-/// Looks at one volume alone. Of its record and its backup, the newer one says what it is called.
+/// Decides about one volume, without regard to its group. Its name comes from the site record or
+/// its backup, whichever is newer.
 async fn fate(survey: &Survey, id: u64) -> Result<Fate> {
     let recorded = survey.recorded.get(&id).filter(|volume| !volume.settings.is_deleted);
     let recorded_unix_ms = survey.record.taken_unix_ms;

@@ -1,8 +1,9 @@
-//! Finds the volumes that were restored and then deleted, so that a repeated restore leaves them
-//! out. The cluster knows one while it is in the trash, and for ever if it had adopted its disk id.
+//! Finds the volumes that were restored and then deleted, so that a repeated site restore leaves
+//! them out. The cluster remembers such a volume while it is in the trash, and permanently if it
+//! had adopted its disk id.
 //!
-//! Invariant: in doubt, a volume comes back. A copy under another name may have been only a trial,
-//! and an original may have been deleted by an attacker.
+//! Invariant: in case of doubt, the volume is restored. A deleted copy with another name may have
+//! been only a test, and a deleted original may have been deleted by an attacker.
 
 use super::choice::{Choice, Chosen};
 use super::inventory::Inventory;
@@ -17,9 +18,10 @@ const CALLS_PARALLEL: usize = 16;
 /// What a cluster remembers of deleted volumes.
 #[derive(Debug, Default)]
 pub(super) struct DeletedVolumes {
-    /// The last paths of those in the trash, by id.
+    /// The last paths of the volumes in the trash, by id.
     pub trash: BTreeMap<u64, String>,
-    /// By the old id of a site's volume: the volume that its disk id means here, or 0.
+    /// For each volume of the site, by its old id: the volume in this cluster that has its disk id,
+    /// or 0.
     pub holders: BTreeMap<u64, u64>,
 }
 

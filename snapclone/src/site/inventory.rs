@@ -7,16 +7,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 type Result<T> = std::result::Result<T, MdsCallError>;
 
-/// The answers of several calls, so not of one instant.
+/// The contents of a cluster. They come from several calls, and so are not from a single instant.
 #[derive(Debug, Default)]
 pub(super) struct Inventory {
-    /// As in a disk id.
+    /// The cluster's id, shortened as in a disk id.
     pub cluster: u64,
     /// The MDS's time before the first call.
     pub unix_ms: u64,
-    /// Also deleted ones.
+    /// Includes deleted volumes.
     pub volumes: Vec<m::Volume>,
-    /// By volume: the snapshots that may be templates. The many of policies rarely are.
+    /// The snapshots that may be templates, by volume. The many snapshots of policies are rarely
+    /// among them.
     pub snapshots: BTreeMap<u64, Vec<m::Snapshot>>,
     pub folders: BTreeSet<String>,
     pub tenants: Vec<m::Tenant>,

@@ -4,7 +4,7 @@ use crate::index::BackupId;
 use ogee_common::size::ByteLen;
 use serde::Serialize;
 
-/// Something that does not come back as it was last. Times are milliseconds since 1970.
+/// Something that is not restored in its latest state. Times are milliseconds since 1970.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, thiserror::Error)]
 #[serde(tag = "kind", rename_all = "kebab-case")]
 #[expect(missing_docs, reason = "the messages explain the variants and their fields")]

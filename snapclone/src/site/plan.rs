@@ -28,7 +28,7 @@ pub(super) struct Target {
     pub has: Inventory,
     pub pools: Vec<m::Pool>,
     pub chunkservers: Vec<m::Chunkserver>,
-    /// For the volumes whose own pool is missing.
+    /// The pool for the volumes whose own pool does not exist.
     pub spare_pool: Option<String>,
     pub deleted: DeletedVolumes,
     /// See [`super::SiteRestore::again`].
@@ -52,13 +52,15 @@ pub struct SiteOutline {
     pub volumes: Vec<PlannedVolume>,
     /// Volumes that are in the cluster already.
     pub present: usize,
-    /// Volumes that an earlier run has begun. [`PoolDemand`] leaves out what it was copying.
+    /// Volumes that an earlier attempt has begun to restore. [`PoolDemand`] leaves out the backups
+    /// that it was copying.
     pub begun: usize,
-    /// Volumes that were not deleted, and do not come back. Each has a note.
+    /// Volumes that were not deleted, but cannot be restored. Each has a note.
     pub missing: usize,
-    /// Deleted volumes that have backups, and do not come back.
+    /// Deleted volumes that have backups, and are not restored.
     pub deleted: usize,
-    /// Volumes that were restored before and then deleted, and do not come back. Each has a note.
+    /// Volumes that were restored before and then deleted, and are not restored again. Each has a
+    /// note.
     pub deleted_since: usize,
     /// The site's tenants.
     pub tenants: usize,
@@ -66,9 +68,9 @@ pub struct SiteOutline {
     pub policies: usize,
     /// By the pool's name.
     pub pools: BTreeMap<String, PoolDemand>,
-    /// The gravest come first.
+    /// Warnings for the user, the most serious first.
     pub notes: BTreeSet<SiteNote>,
-    /// While there is one, the plan must not run.
+    /// The plan must not be carried out while there are any obstacles.
     pub obstacles: BTreeSet<SiteObstacle>,
 }
 
@@ -92,9 +94,9 @@ pub struct PlannedVolume {
 /// Bytes of data, before replication.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct PoolDemand {
-    /// What the restore writes; an estimate that is rather too high.
+    /// How much the restore will write. The estimate errs on the high side.
     pub needed_bytes: u64,
-    /// What the pool takes.
+    /// How much the pool has room for.
     pub room_bytes: u64,
 }
 
@@ -105,7 +107,7 @@ pub struct SitePlan {
     pub outline: SiteOutline,
     /// By the volume's old id.
     pub(super) work: BTreeMap<u64, VolumeWork>,
-    /// The old and the new ids of the volumes that are back.
+    /// The old and the new ids of the volumes that have already been restored.
     pub(super) present: BTreeMap<u64, u64>,
     /// The snapshots that earlier runs have restored.
     pub(super) snapshots: HashMap<BackupId, m::Snapshot>,
@@ -119,23 +121,23 @@ pub struct SitePlan {
 pub(super) struct VolumeWork {
     pub path: String,
     pub settings: VolumeSettings,
-    /// What its first content is a clone of.
+    /// The backup of the snapshot from which the volume's first content is cloned.
     pub parent: Option<Arc<Index>>,
     /// Oldest first.
     pub snapshots: Vec<PlannedSnapshot>,
-    /// `None`: it only carries its snapshots, and is deleted in the end.
+    /// `None` if the volume exists only to hold its snapshots, and is deleted at the end.
     pub head: Option<Arc<Index>>,
 }
 
 #[derive(Debug)]
 pub(super) struct PlannedSnapshot {
     pub backup: Arc<Index>,
-    /// `None`: it is deleted once its clones exist.
+    /// `None` if the snapshot is deleted once its clones have been created.
     pub visible: Option<SnapshotSettings>,
 }
 
 impl VolumeWork {
-    /// Oldest first, and never none.
+    /// The backups of the snapshots and then the head, oldest first. There is at least one.
     pub(super) fn contents(&self) -> impl Iterator<Item = &Arc<Index>> {
         self.snapshots.iter().map(|snapshot| &snapshot.backup).chain(&self.head)
     }
@@ -144,8 +146,9 @@ impl VolumeWork {
         self.contents().next().expect("work has a content")
     }
 
-    /// What the content at this position is restored on. That is mostly the one before. Every 8th
-    /// and 64th reaches back as far, because the depth of a chain is limited.
+    /// The backup on top of which the content at `position` is restored. That is usually the
+    /// previous one. Every 8th content goes back 8 positions, every 64th goes back 64, and so on,
+    /// because the depth of a layer chain is limited.
     pub(super) fn below(&self, position: usize) -> Option<&Index> {
         if position == 0 {
             return self.parent.as_deref();
@@ -160,7 +163,8 @@ impl VolumeWork {
     }
 }
 
-/// Longer than a backup's id, which is the tag of all other staging volumes.
+/// The tag in a template's staging name. It is longer than a backup id, which is the tag of all
+/// other staging volumes, so the two cannot be confused.
 pub(super) fn template_tag(disk: DiskId) -> String {
     format!("{:016x}{:x}", disk.cluster, disk.volume.0)
 }
@@ -170,8 +174,8 @@ pub(super) fn tag_of(path: &str) -> Option<&str> {
     path.rsplit('-').next().filter(|_| is_staging(path))
 }
 
-/// Which of the site's volumes this one is. A copy that the site itself had restored is a volume
-/// of its own, so the nearest origin counts.
+/// The id that `volume` had in the lost site. The nearest origin is used, because a copy that the
+/// site had itself restored is a separate volume from its original.
 fn former_id(volume: &m::Volume, cluster: u64, choice: &Choice) -> Option<u64> {
     let origins = volume.origin.iter().flat_map(m::Origin::disks);
     let disks = std::iter::once(volume.native_disk()).chain(origins);
@@ -259,15 +263,17 @@ impl<'a> Planner<'a> {
 
     async fn find_work(&mut self) -> Result<()> {
         let mut parents = BTreeMap::<u64, SnapshotBackups>::new();
-        // A parent is usually older than its clones, so it comes after them. The copy of a template
-        // that a pool move has made is newer, and is planned again when a clone needs it.
+        // Plan the newest volumes first, so that a parent, which is usually older, is planned after
+        // the clones that need it. The copy of a template that a pool move has made is newer, and
+        // is planned again when a clone needs it.
         let mut unplanned = BTreeSet::from_iter(self.survey.backups.keys().copied());
         while let Some(id) = unplanned.pop_last() {
             let needed = parents.get(&id).cloned().unwrap_or_default();
             let Some(mut work) = self.work_for(id, needed).await? else { continue };
             work.settings.pool = self.pool_for(&work.settings.pool).to_owned();
             let parent = self.parent_of(work.first()).await?;
-            // A clone lies in its parent's pool, and either of them may have moved.
+            // A clone must be in its parent's pool, so drop the parent if either has moved to
+            // another pool.
             work.parent = parent.filter(|parent| {
                 self.pool_of(parent) == work.settings.pool && !self.descends_from(parent, id)
             });
@@ -290,7 +296,7 @@ impl<'a> Planner<'a> {
         std::iter::successors(Some(backup.disk.volume.0), parent_of).any(|ancestor| ancestor == id)
     }
 
-    /// The pool that stands for one of the lost site.
+    /// The pool that replaces the lost site's pool `former`.
     fn pool_for<'b>(&'b self, former: &'b str) -> &'b str {
         let exists = self.target.pools.iter().any(|pool| pool.name == former);
         self.target.spare_pool.as_deref().filter(|_| !exists).unwrap_or(former)
@@ -381,7 +387,7 @@ impl<'a> Planner<'a> {
             if snapshot.is_of_policy() || planned.any(|planned| planned.name == snapshot.name) {
                 continue;
             }
-            // One backup stands for at most one snapshot.
+            // One backup can restore at most one snapshot.
             if same == Some(snapshot.id) && work.snapshots.iter().all(|it| it.backup.id != head.id)
             {
                 let visible = Some(snapshot.clone());
@@ -393,7 +399,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The visible snapshots of a backup's volume, as far as the newer of record and backup knows.
+    /// The visible snapshots of a backup's volume, according to the site record or the backup,
+    /// whichever is newer.
     fn known_snapshots<'b>(&self, backup: &'b Index) -> Vec<&'b SnapshotSettings>
     where
         'a: 'b,
@@ -405,17 +412,18 @@ impl<'a> Planner<'a> {
         backup.settings.snapshots.iter().chain(&backup.settings.unchanged_since).collect()
     }
 
-    /// A backup's snapshot, unless that was hidden or deleted.
+    /// The settings of a backup's snapshot, unless that snapshot was hidden or deleted.
     fn visible(&self, backup: &Index) -> Option<SnapshotSettings> {
         let is_it = |snapshot: &&SnapshotSettings| match snapshot.layer == backup.layer {
             true => snapshot.seq == backup.seq,
-            // A move to another pool gives it a new layer.
+            // A pool move gives the snapshot a new layer, so compare the times instead.
             false => snapshot.unix_ms == backup.snapshot_unix_ms,
         };
         self.known_snapshots(backup).into_iter().find(is_it).cloned()
     }
 
-    /// The record knows best, because a backup's maker may not have seen the quota.
+    /// Collects the tenants to restore. The site record takes precedence, because whoever made a
+    /// backup may not have been allowed to see the quota.
     fn find_tenants(&mut self) {
         let mut volumes: Vec<_> = self.choice.volumes.values().collect();
         volumes.sort_by_key(|volume| Reverse(volume.seen_unix_ms));
@@ -452,7 +460,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The backups that an earlier run has begun to restore. Those that are unwanted are litter.
+    /// The backups that an earlier attempt has begun to restore. Staging volumes that are no longer
+    /// wanted are added to `litter`, to be deleted.
     fn find_begun(&mut self) -> BTreeSet<BackupId> {
         let SitePlan { work, snapshots, litter, outline, .. } = &mut self.plan;
         let staged = |volume: &m::Volume| tag_of(&volume.path)?.parse::<BackupId>().ok();
@@ -477,7 +486,8 @@ impl<'a> Planner<'a> {
         begun
     }
 
-    /// What is `begun` counts as done, so that a restore which fitted can be resumed.
+    /// Checks that the pools have room. Backups in `begun` count as done, so that a restore which
+    /// fitted at first can be resumed.
     async fn check_space(
         &mut self,
         begun: &BTreeSet<BackupId>,

@@ -21,13 +21,13 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) const SITES: &str = "site/";
 /// Bytes of a record before compression. A volume takes a few hundred.
 const RECORD_BYTES_MAX: usize = 256 << 20;
-/// The group that has every host by itself.
+/// The built-in host group, which has all hosts automatically.
 const ALL_HOSTS: &str = "all";
 
 /// What a cluster has besides data.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteRecord {
-    /// As in a disk id.
+    /// The cluster's id, shortened as in a disk id.
     pub cluster: u64,
     /// When the listing began, milliseconds since 1970 by the clock that dates snapshots.
     pub taken_unix_ms: u64,
@@ -44,8 +44,8 @@ pub(crate) struct RecordedVolume {
     /// `id:N` if it is deleted.
     pub path: String,
     pub settings: VolumeSettings,
-    /// The snapshot of its last backup in this repository, if the MDS knew one. With it a restore
-    /// notices that backups have vanished.
+    /// The snapshot time of its last backup in this repository, if the MDS knew one. This lets a
+    /// restore notice that backups have vanished.
     pub backup_unix_ms: Option<u64>,
 }
 
@@ -153,7 +153,8 @@ impl Repository {
                 let why = "the site record is too large";
                 return Err(RepoError::new(RepoErrorKind::Limit, "write", key, why));
             }
-            // One that exists was taken in the same millisecond.
+            // If the key exists, that record was taken in the same millisecond, and is just as
+            // good.
             self.backend.create(&key, self.codec.encode(&key, &content)).await?;
             self.backend.settle().await
         })

@@ -11,17 +11,17 @@ use ogee_common::qos::VolumeLimits;
 use ogee_proto::{mds as m, volume_limits};
 use serde::{Deserialize, Serialize};
 
-/// What a restore of the site gives a volume.
+/// The settings that a site restore gives a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeSettings {
     pub(crate) pool: String,
-    /// If there is one, the content is ciphertext.
+    /// The wrapped data key. If there is one, the content is ciphertext.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) key: Option<m::WrappedKey>,
     pub(crate) labels: Labels,
     pub(crate) limits: Option<VolumeLimits>,
     pub(crate) owner: Option<Owner>,
-    /// Also `group:NAME`.
+    /// The hosts to which the volume is assigned, and `group:NAME` for groups.
     pub(crate) hosts: Vec<String>,
     pub(crate) trash_hours: Option<u32>,
     pub(crate) tenant: Option<TenantSettings>,
@@ -32,13 +32,14 @@ pub struct VolumeSettings {
     /// In an index, an earlier snapshot that has the same content.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) unchanged_since: Option<SnapshotSettings>,
-    /// In an index, the backups of the volume's shared snapshots. They stay as long as it does.
+    /// In an index, the backups of the volume's shared snapshots. They are kept as long as this
+    /// backup is.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) templates: Vec<BackupId>,
     /// In an index, whether the guest's file systems were frozen when its snapshot was taken.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_frozen: bool,
-    /// Only its snapshots are left.
+    /// The volume is deleted, and only its snapshots are left.
     pub(crate) is_deleted: bool,
     #[serde(default, skip_serializing_if = "DiskHistory::is_empty")]
     pub(crate) history: DiskHistory,
@@ -107,8 +108,9 @@ impl VolumeSettings {
         self.labels.contains_key(STATE_OF_LABEL)
     }
 
-    /// The hosts that a restored volume gets. The CSI driver assigns those of a claim, and it would
-    /// wait for ever for a lost node to give the volume up.
+    /// The hosts to which a restored volume is assigned. A Kubernetes claim gets none, because the
+    /// CSI driver assigns them itself, and would wait for ever for a lost node to release the
+    /// volume.
     pub fn lasting_hosts(&self) -> &[String] {
         let is_claim = self.owner.as_ref().is_some_and(|owner| owner.kind == OwnerKind::Claim);
         if is_claim { &[] } else { &self.hosts }

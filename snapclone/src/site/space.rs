@@ -14,15 +14,16 @@ const METADATA_PERCENT: u64 = 2;
 /// Blocks that [`Estimate::Sampled`] compares for one step.
 const SAMPLES_MAX: usize = 64;
 
-/// How much more data a pool takes.
+/// How much more data a pool has room for.
 pub(super) fn room_bytes(pool: &m::Pool, chunkservers: &[m::Chunkserver]) -> u64 {
     pool.bulk_room_bytes(chunkservers) / 100 * (100 - METADATA_PERCENT)
 }
 
-/// How to count the step from one backup of a volume to a later one. No index has its pages.
+/// How to estimate the data that changed between two backups of a volume. An index records changed
+/// blocks, but not changed pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Estimate {
-    /// Every changed block counts whole. This reads no data.
+    /// Every changed block counts in full. This reads no data.
     UpperBound,
     /// Some changed blocks are compared by page.
     Sampled,
@@ -56,7 +57,8 @@ pub(super) async fn changed_bytes(
         most = most.min(old.own_bytes.saturating_add(new.own_bytes));
     }
     match counted.await {
-        // The restore will find that too, and act on it.
+        // Use the upper bound for a damaged backup. The restore will find the damage too, and
+        // handle it.
         Err(RepoError { kind: RepoErrorKind::Corrupt, .. }) => Ok(most),
         bytes => Ok(most.min(bytes?)),
     }

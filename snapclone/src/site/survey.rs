@@ -25,7 +25,7 @@ pub struct Sites {
 /// A cluster that has backups in a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SiteSummary {
-    /// As in a disk id.
+    /// The cluster's id, shortened as in a disk id.
     pub cluster: u64,
     /// Volumes with a backup, also deleted ones.
     pub volumes: usize,
@@ -34,9 +34,10 @@ pub struct SiteSummary {
 }
 
 impl Sites {
-    /// Takes one request per 1,000 backups.
+    /// Lists the site records and the catalog, which takes one request per 1,000 backups.
     pub async fn list(repo: &Repository) -> Result<Self> {
-        // In this order, a record never names a volume whose backup came too late for the listing.
+        // List the records first, so that no record refers to a backup that was made after the
+        // catalog was listed.
         let mut records = repo.site_records().await?;
         records.sort_by_key(|entry| Reverse(entry.credible_unix_ms()));
         let mut entries = repo.entries(&Scope::All, Start::Newest, usize::MAX).await?;
@@ -101,7 +102,7 @@ impl SiteEntry {
 pub struct Survey {
     pub(super) repo: Repository,
     pub(super) cluster: u64,
-    /// Without its volumes. If there is none, an empty one of time 0.
+    /// The site record, without its volumes. If there is none, an empty record with time 0.
     pub(super) record: SiteRecord,
     /// The record's volumes, by id.
     pub(super) recorded: BTreeMap<u64, RecordedVolume>,
@@ -114,11 +115,11 @@ pub struct Survey {
     read: Mutex<HashMap<BackupKey, BackupState>>,
 }
 
-/// What a link in the catalog is worth.
+/// The condition of a backup that the catalog lists.
 #[derive(Debug, Clone)]
 pub(super) enum BackupState {
     Good(Arc<Index>),
-    /// Somebody says that it is damaged. It is tried if there is nothing else.
+    /// The backup has a damage mark. It is tried only if there is no other.
     Marked(Arc<Index>),
     /// This process has seen the damage.
     Damaged,
