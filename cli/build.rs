@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
-/// Asks Ogee's own repository, never one that an unpacked source archive happens to lie in.
+/// Runs `git rev-parse` on Ogee's own repository, and never on another one in which a source
+/// archive happens to be unpacked.
 fn rev_parse(arguments: &[&str]) -> Option<String> {
     let mut git = Command::new("git");
     let output = git.args(["--git-dir=../.git", "rev-parse"]).args(arguments).output().ok()?;

@@ -17,9 +17,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const DAY_SECONDS: u64 = 86_400;
-/// How long a command may take longer to renew its certificate.
+/// The most time that renewing the certificate may add to a command.
 const RENEWAL_LIMIT: Duration = Duration::from_secs(3);
-/// In a folder that `join --out` has filled, the MDS addresses of the certificate's cluster.
+/// The file that holds the MDS addresses of the certificate's cluster, in a folder that
+/// `join --out` has written.
 const MDS_FILE: &str = "mds";
 
 pub(crate) const EXAMPLES: &str = "\
@@ -434,9 +435,11 @@ async fn renew(context: &Context) -> Result<Option<u64>> {
     Ok(network.certificate().map(|own| own.life.left().as_secs()))
 }
 
-/// So a person who uses `ogee` now and then never sees a certificate expire.
+/// Renews the certificate after a command if that is due, so that it never expires for a person who
+/// uses `ogee` now and then.
 pub(crate) async fn renew_in_passing(context: &Context) {
-    // The command has succeeded, and may have needed no cluster. The next one tries again.
+    // Ignore a failure: the command has succeeded, and may not have needed a cluster at all. The
+    // next command tries again.
     let _ = tokio::time::timeout(RENEWAL_LIMIT, renew(context)).await;
 }
 

@@ -1,4 +1,4 @@
-//! `ogee volume adopt`: restored volumes take over the disk ids that they had.
+//! `ogee volume adopt`: gives restored volumes the disk ids of their originals.
 //!
 //! Invariant: the command never chooses between two copies of one disk. It checks all volumes
 //! before it changes the first, and can be repeated.
@@ -46,7 +46,8 @@ struct Adoption {
 }
 
 impl Adoption {
-    /// `None` unless the volume was restored, and from the cluster `from` if that is given.
+    /// The adoption for a volume. `None` unless the volume was restored, and restored from the
+    /// cluster `from` if that is given.
     fn of(volume: &m::Volume, from: Option<u64>) -> Option<Self> {
         let origin = volume.origin.as_ref()?.parsed()?;
         let last = volume.adopted_disk.parse().unwrap_or(origin.known_as);
@@ -55,12 +56,12 @@ impl Adoption {
         Some(Self { volume: volume.path.clone(), id: volume.id, disk_id })
     }
 
-    /// What `--all` gives a volume. A copy within one cluster may long be in use under its own id,
-    /// so it counts only if `from` names that cluster.
+    /// The adoption that `--all` would make for a volume. A copy within the same cluster may have
+    /// long been in use under its own id, so it is included only if `from` names that cluster.
     fn waiting(volume: &m::Volume, from: Option<u64>) -> Option<Self> {
         let is_own = volume.origin.as_ref()?.parsed()?.disk.cluster == volume.cluster;
         let waits = volume.adopted_disk.is_empty() && is_own == (from == Some(volume.cluster));
-        // A mirror gets its disk id by a promotion.
+        // Skip mirrored volumes, which get their disk id when they are promoted.
         let is_mirrored = volume.mirror_role() != m::MirrorRole::Unspecified;
         Self::of(volume, from.filter(|_| !is_own)).filter(|_| waits && !is_mirrored)
     }
@@ -112,8 +113,9 @@ pub(crate) async fn all_volumes(mds: &MdsClient) -> Result<Vec<m::Volume>> {
     Ok(volumes)
 }
 
-/// Leaves out the ids that other volumes have; the MDS objects if such a volume is in the trash. A
-/// deleted volume adopts only for its snapshots, and only if it is the sole copy.
+/// Plans the adoptions of `--all`. It leaves out ids that live volumes already have; if a volume in
+/// the trash has one, the MDS refuses the adoption. A deleted volume adopts an id only for the sake
+/// of its snapshots, and only if it is the sole copy.
 fn plan_all(volumes: &[m::Volume], from: Option<u64>) -> Vec<Adoption> {
     let complete = volumes.iter().filter(|volume| !is_staging(&volume.path));
     let (live, deleted): (Vec<_>, Vec<_>) = complete.partition(|it| parse_id(&it.path).is_none());

@@ -182,8 +182,8 @@ pub(crate) fn parse(arguments: impl IntoIterator<Item: Into<OsString> + Clone>) 
     }
 }
 
-/// Some commands are no clients of a cluster, or learn of theirs in another way. They must not seem
-/// to obey the options that choose one.
+/// Refuses the global options that select a cluster if the command would ignore them, because it
+/// uses no cluster or finds its cluster in another way.
 fn refuse_unused_globals(cli: &Cli) -> Result<()> {
     const IN_FILE: &str = "this daemon has its settings in the file of --config";
     const IN_FOLDER: &str = "--dir chooses the dev cluster";

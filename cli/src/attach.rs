@@ -153,7 +153,8 @@ pub(crate) async fn detach(context: &Context, args: DetachArgs) -> Result<()> {
         && let Ok(served) = client::served(&args.control.control).await
         && !served.is_empty()
     {
-        // The same name may mean a volume of another cluster there.
+        // Compare the disk ids, because the local daemon may serve a volume of the same name from
+        // another cluster.
         let disk_id = sdk.volume(name.to_string()).await?.disk_id;
         if served.iter().any(|it| it.disk.to_string() == disk_id) {
             return client::detach(context, args).await;

@@ -1,4 +1,5 @@
-//! Asks before a command destroys things permanently that its arguments do not name.
+//! Asks for confirmation before a command permanently destroys things that its arguments do not
+//! name.
 //!
 //! Invariant: only a person at a terminal is asked. A script needs `--yes`, and never waits.
 
@@ -16,8 +17,9 @@ pub(crate) struct Confirm {
 }
 
 impl Confirm {
-    /// Makes a change whose cost the MDS works out. `change` gets whether it is confirmed. If the
-    /// MDS refuses it as unconfirmed, this shows the cost, asks, and repeats the change.
+    /// Makes a change whose consequences the MDS determines. `change` is called with whether the
+    /// user has confirmed. If the MDS refuses the change as unconfirmed, this shows the
+    /// consequences, asks, and calls `change` again.
     pub(crate) async fn ask_if_needed<T, F: Future<Output = Result<T>>>(
         self,
         change: impl Fn(bool) -> F,
@@ -32,7 +34,8 @@ impl Confirm {
         }
     }
 
-    /// `effect` is one line, such as `this deletes 3 volumes permanently`. Blocks.
+    /// Asks the user to confirm `effect`, which is one line such as
+    /// `this deletes 3 volumes permanently`. Blocks.
     pub(crate) fn ask(self, effect: &str) -> Result<()> {
         if self.yes {
             return Ok(());

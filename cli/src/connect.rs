@@ -81,8 +81,8 @@ impl Context {
         self.discovery().dev_dir()
     }
 
-    /// The same with this host's own certificate, even if root also has that of an operator. Only
-    /// the host's is renewed without anybody's help, and only it names the host.
+    /// A context that uses this host's own certificate, even if root also has an operator's. Only
+    /// the host's certificate is renewed automatically, and only it identifies the host.
     pub(crate) fn as_host(&self) -> Self {
         let own = Path::new(TLS_ROOT).join(Role::Host.as_str());
         let is_chosen = self.global.tls_dir.is_some() || path_variable("OGEE_TLS_DIR").is_some();

@@ -43,7 +43,8 @@ pub(crate) struct ConsoleArgs {
 }
 
 pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
-    // A cluster must be named, but it need not answer: that is when people want to look.
+    // A cluster must be configured, but it need not answer, because an outage is when people most
+    // want the console.
     let cluster = context.cluster()?;
     let repositories = context.repositories()?;
     let listen = ListenAddr::Tcp(args.listen);
@@ -93,7 +94,8 @@ pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<()> {
     Ok(())
 }
 
-/// The path in `/proc` still leads to this program after a package upgrade has replaced its file.
+/// The command with which the console imports images. It uses the path in `/proc`, which still
+/// leads to this program after a package upgrade has replaced its file.
 fn import_command(context: &Context) -> Vec<OsString> {
     let words = ["/proc/self/exe", "image", "import", "--json"].map(OsString::from);
     words.into_iter().chain(cluster_arguments(&context.global)).collect()

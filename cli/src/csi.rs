@@ -200,7 +200,8 @@ pub(crate) async fn run(context: &Context, command: CsiCommand) -> Result<()> {
         CsiCommand::Node { socket, map_with } => {
             let client = context.client()?;
             let who = member(context)?;
-            // With wider rights, a node that was given up for dead could take its volumes back.
+            // Require a host that reaches only its assigned volumes. With wider rights, a node that
+            // was declared dead could take its volumes back.
             if who.role != Role::Host || who.scope != Scope::Assigned {
                 return needs(&who, "access invite host NAME");
             }

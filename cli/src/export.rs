@@ -122,7 +122,8 @@ async fn export(context: &Context, args: ExportArgs) -> Result<()> {
     }
     let mut signals = StopSignals::listen()?;
     let target = export::find_target(&request, &mut signals).await?;
-    // The source may be an id, and its name may pass on while a pipe waits for its reader.
+    // Open the source as the user gave it, and not by `name`. It may be an id, whose name could
+    // pass to another volume while a pipe waits for its reader.
     let (cluster, volume) = open_for_reading(context, &args.source).await?;
     let exported = Exported {
         source: name.to_string(),

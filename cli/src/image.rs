@@ -144,7 +144,7 @@ const IMAGE_LABEL: &str = "ogee-image";
 struct ImageView {
     image: String,
     size_bytes: u64,
-    /// Those that are shared or have clones. Of an imported volume, all.
+    /// The snapshots that are shared or have clones. For an imported volume, all its snapshots.
     snapshots: Vec<String>,
     clones: u32,
     shared: bool,
@@ -258,7 +258,8 @@ async fn update(context: &Context, args: ImportArgs) -> Result<()> {
     let (start, format) = (clock::now(), image.format_name());
     let may_be_cut = image.is_stream() && args.checksum.is_none();
     let volume = open_to_write(&cluster, &id).await?;
-    // A checksum, or the end of a stream, can fail after most of the volume has been overwritten.
+    // Take a snapshot to roll back to, because a bad checksum or a broken stream may be found only
+    // after most of the volume has been overwritten.
     let (path, name) = (id.to_string(), format!("before-update-{}", clock::unix_ms()));
     let request = m::CreateSnapshotRequest { path: path.clone(), name: name.clone() };
     if let Err(error) = cluster.mds().create_snapshot(request).await {
@@ -275,7 +276,8 @@ async fn update(context: &Context, args: ImportArgs) -> Result<()> {
         grow(image.size_bytes()).await?;
         let device = UpdatedDevice::new(volume.clone());
         let copied = image.upload(&device, &progress, grow).await?;
-        // A pipe whose writer has failed just ends, and the rest of the volume would become zeros.
+        // Refuse an image that is shorter than expected. A pipe whose writer has failed looks like
+        // a normal end of file, and the rest of the volume would become zeros.
         let bytes = copied.image_bytes;
         let is_short =
             bytes == 0 || (may_be_cut && bytes.next_multiple_of(sector_bytes.into()) < old_bytes);
@@ -329,7 +331,8 @@ async fn update(context: &Context, args: ImportArgs) -> Result<()> {
     })
 }
 
-/// Moves the snapshot of an update to the trash. The update does not fail if it stays.
+/// Moves the snapshot that was taken before an update to the trash. A failure does not fail the
+/// update.
 async fn delete_snapshot(context: &Context, volume: &VolumePath, name: &str) {
     let snapshot = format!("{volume}@{name}");
     let deleted: Result<_> = async {

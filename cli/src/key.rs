@@ -129,7 +129,8 @@ pub(crate) async fn run(context: &Context, command: KeyCommand) -> Result<()> {
     let path = keys.file(&key).map_err(failed)?;
     let found = keys.find(&key).await;
     let advice = if is_new {
-        // A file would hide the key that the command prints.
+        // Also refuse if the key command supplies this key, because a new file would take
+        // precedence over it.
         if found.is_ok() || path.exists() {
             return Err(fail::conflict(format!("key {key} already exists; see: ogee key ls")));
         }
@@ -155,7 +156,8 @@ pub(crate) async fn run(context: &Context, command: KeyCommand) -> Result<()> {
     })
 }
 
-/// The user will copy our file over those of other hosts. That must not destroy a version in use.
+/// Refuses to change a key if this host lacks a version of it that volumes use. The user will copy
+/// this host's file over those of other hosts, which would destroy that version.
 async fn refuse_stale(context: &Context, key: &str, versions: &[u64], force: bool) -> Result<()> {
     if force || !context.names_cluster() {
         return Ok(());
@@ -176,20 +178,21 @@ fn create_file(path: &Path) -> io::Result<()> {
     let folder = folder_of(path);
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let mut file = tempfile::NamedTempFile::new_in(folder)?;
-    // The packaged folder passes on the group of the host's daemon.
+    // The packaged folder is setgid, so its files get the group of the host daemon, which must read
+    // them.
     if folder.metadata()?.mode() & 0o2000 != 0 {
         file.as_file().set_permissions(Permissions::from_mode(0o640))?;
     }
     writeln!(file, "{}", *WrappingKey::random_line())?;
     file.as_file().sync_all()?;
     file.persist_noclobber(path)?;
-    // Folders above it may be new too.
+    // Sync the whole file system, because the parent folders may be new too.
     Ok(rustix::fs::syncfs(File::open(folder)?)?)
 }
 
 fn add_version(path: &Path) -> io::Result<()> {
     let path = path.canonicalize()?;
-    // Of two rotations at once, one version would be lost.
+    // Lock the folder, because two concurrent rotations would lose one of the new versions.
     let folder = File::open(folder_of(&path))?;
     folder.lock()?;
     let old = SecretText::new(std::fs::read_to_string(&path)?);
@@ -270,7 +273,8 @@ struct KeyView {
     fingerprint: String,
     /// `newest`, `older` or `missing`.
     on_this_host: &'static str,
-    /// Also deleted ones that still have data. `None` without a cluster.
+    /// How many volumes use this version, including deleted ones that still have data. `None`
+    /// without a cluster.
     volumes: Option<usize>,
 }
 
@@ -319,7 +323,8 @@ async fn list(context: &Context, keys: &Keyring) -> Result<()> {
     })
 }
 
-/// Continues after a volume whose key is missing, so that one volume does not hold up a rotation.
+/// Rekeys the selected volumes. It continues after a volume whose key is missing, so that one
+/// volume does not hold up a rotation.
 pub(crate) async fn rekey(context: &Context, client: &Client, args: &RekeyArgs) -> Result<()> {
     let mut chosen = BTreeMap::new();
     for path in &args.volumes {
@@ -344,7 +349,8 @@ pub(crate) async fn rekey(context: &Context, client: &Client, args: &RekeyArgs) 
     let mds = context.mds()?;
     let rekey_one = async |volume, present| -> Result<VolumeInfo> {
         let Some(relative) = &args.like else {
-            // With an old copy of the key, this would silently undo the last rotation.
+            // Check that this host has the volume's current key version. With an outdated key file,
+            // the rekey would silently undo the last rotation.
             if args.to.is_none() {
                 client.data_key(volume).await?;
             }

@@ -18,7 +18,8 @@ use serde::Serialize;
 use serde_json::json;
 use std::time::Duration;
 
-/// A command waits this long for the gateways before it says why, and then this much longer.
+/// A command waits for the gateways silently for `QUIET_WAIT`. It then says what it is waiting for,
+/// and waits for `LONG_WAIT` more.
 const QUIET_WAIT: Duration = Duration::from_secs(5);
 const LONG_WAIT: Duration = Duration::from_secs(55);
 
@@ -323,7 +324,7 @@ async fn show_connections(
     context.out.result(&View { export, connect }, |_| lines.join("\n"))
 }
 
-/// What works now, but is less safe than a user may think.
+/// Warnings about an export that works now, but is less safe than the user may think.
 fn risks(export: &NvmeExportInfo) -> Vec<String> {
     let mut lines = vec![];
     if let [only] = &export.paths[..] {

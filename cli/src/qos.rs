@@ -99,7 +99,8 @@ pub(crate) async fn set(client: &Client, out: Output, args: &SetArgs) -> Result<
     out.result(&volume, |_| lines.join("\n"))
 }
 
-/// An admin must not take the limits of a tenant's volume for binding.
+/// Describes a volume's limits. For a tenant's volume it also mentions the ceiling, so that an
+/// admin does not assume that the volume's own limits bind the tenant.
 pub(crate) fn describe(volume: &VolumeInfo) -> String {
     let VolumeInfo { path, limits, tenant, ceiling, .. } = volume;
     let own = format!("limits of {path}: {limits}");

@@ -156,7 +156,7 @@ async fn list(mds: &Mds) -> Result<Vec<ScrubView>> {
     Ok(reply.scrubs.into_iter().map(ScrubView::from).collect())
 }
 
-/// Fails unless everything was read, compared, and found or made good.
+/// Fails unless all data was read and compared, and was either intact or has been repaired.
 pub(crate) fn judge(verb: &str, views: &[ScrubView]) -> Result<()> {
     let sum = |of: fn(&ScrubView) -> u64| views.iter().map(of).sum::<u64>();
     let counts = [

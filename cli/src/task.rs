@@ -222,7 +222,8 @@ async fn ls(context: &Context, mds: &Mds, open: bool) -> Result<()> {
     context.out.result(&tasks, |tasks| listing(tasks))
 }
 
-/// Reasons are long, and many tasks share one in an outage. So each is printed once, below.
+/// The table of tasks. Error texts are long, and many tasks share one during an outage, so each is
+/// printed once below the table.
 fn listing(tasks: &[TaskView]) -> String {
     let mut text = table(tasks)
         .column("TASK", |t| t.task)

@@ -14,7 +14,7 @@ use ogee_proto::mds as m;
 use ogee_sdk::{Client, ErrorKind, Selector, TrashItem, TrashKind};
 use std::collections::BTreeSet;
 
-/// Tenants in the question of `trash empty`.
+/// The maximum number of tenants that the confirmation of `trash empty` names.
 const TENANTS_NAMED: usize = 5;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -126,7 +126,8 @@ async fn find(client: &Client, which: &WhichArgs) -> Result<TrashItem> {
         (item.name() == name || has_id(item)) && which.id.is_none_or(|id| id == item.id)
     };
     let found = client.trash().await?.into_iter().rfind(fits);
-    // The advice after a rollback has two commands, and the second one may have failed.
+    // The snapshot may already be restored. Undoing a rollback takes two commands, and the user may
+    // be repeating both because the second one failed.
     let is_back = found.is_none()
         && which.id.is_none()
         && which.what.snapshot.is_some()
@@ -153,7 +154,8 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
                 _ => e.into(),
             })?;
             let mut text = format!("{name} is back");
-            // Only for the message, so an error must not hide that the item is back.
+            // This listing is only for the message, so its failure must not hide that the item has
+            // been restored.
             for other in client.trash().await.unwrap_or_default() {
                 let went_with_it = other.deleted_unix_ms >= item.deleted_unix_ms;
                 if other.kind == TrashKind::Snapshot && other.volume == name && went_with_it {
@@ -179,7 +181,8 @@ pub(crate) async fn run(context: &Context, command: TrashCommand) -> Result<()> 
             if !items.is_empty() {
                 confirm.ask(&loss_of(&items))?;
             }
-            // By id, so that whatever is deleted while the question is open stays.
+            // Purge by id, so that anything which was deleted while the user was being asked stays
+            // in the trash.
             let progress = Progress::items("purge", items.len() as u64, out.json);
             for item in &items {
                 match client.purge_from_trash(item.kind, item.id).await {

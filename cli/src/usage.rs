@@ -27,11 +27,11 @@ pub(crate) enum SortKey {
 }
 
 impl SortKey {
-    /// The most comes first. Names decide between equals.
+    /// Sorts the highest value first, and equal values by name.
     pub(crate) fn compare(self, a: &UsageRow, b: &UsageRow) -> Ordering {
         let weight = |row: &UsageRow| match self {
             Self::Name => 0,
-            // It has no rate, but is what the operator is looking for.
+            // A stalled volume has no IO rate, but it is what the operator is looking for.
             Self::Load | Self::Latency if row.is_stalled() => u64::MAX,
             Self::Load => row.usage.iops(),
             Self::Throughput => row.usage.bytes_per_second(),
@@ -105,7 +105,7 @@ pub(crate) fn host_of(volume: &VolumeInfo) -> &str {
     volume.attached_by.split(' ').next().filter(|_| volume.attached).unwrap_or_default()
 }
 
-/// The warning for figures that are too low.
+/// A warning that the stored sizes are too low, because some disks have not reported.
 pub(crate) fn gap(usage: &Usage) -> Option<String> {
     let disks = counted(usage.disks_uncounted, "disk");
     (usage.disks_uncounted > 0).then(|| format!("STORED lacks the report of {disks}"))

@@ -71,7 +71,7 @@ pub(crate) async fn run(context: &Context, args: VerifyArgs) -> Result<()> {
     judge("verify", &views)
 }
 
-/// Ranges without any replica appear in no chunkserver's report.
+/// Fails if the volume has ranges without any replica. Those appear in no chunkserver's report.
 async fn check_nothing_lost(mds: &Mds, of: &VolumeRef) -> Result<()> {
     let problems = mds.cluster_status().await.context("get the cluster's status")?.problems;
     let Some(loss) = problems.iter().find(|problem| problem.kind() == m::ProblemKind::DataLost)
@@ -115,7 +115,8 @@ async fn watch(
 ) -> Result<Vec<ScrubView>> {
     let mut begun = clock::now();
     let mut progress = None;
-    // A chunkserver that has ended may begin the next verification, and then reports that one.
+    // Remember the results, because a chunkserver that has finished may begin another verification
+    // and then report only that one.
     let mut ended: BTreeMap<(u64, u32), m::Scrub> = BTreeMap::new();
     let mut poller = Poller::default();
     loop {

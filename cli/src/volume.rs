@@ -21,7 +21,8 @@ use ogee_common::name::VolumePath;
 use ogee_common::size::{ByteLen, parse_bytes, parse_rate, parse_size};
 use ogee_sdk::{Client, CreateOptions, DeleteOptions, ErrorKind, Owner, Selector, VolumeInfo};
 
-/// What is left to do when the MDS has taken a volume but a copyset did not answer.
+/// The warning for when the MDS has taken a volume from its client, but a copyset has not yet
+/// confirmed the fence.
 const UNFENCED: &str = "some copysets do not refuse its old client yet; they will when they are \
                         back (see: ogee status)";
 

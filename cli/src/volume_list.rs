@@ -77,7 +77,8 @@ pub(crate) async fn run(context: &Context, client: &Client, args: LsArgs) -> Res
     let is_search = !label.is_empty() || sort.is_some();
     let options = ListOptions::new().folder(&folder).shallow(!recursive && !is_search);
     let page = client.list_volumes(&options.labels(label)).await?;
-    // To a program a missing folder is an empty one. A person has probably made a typo.
+    // The SDK lists a missing folder as empty. Report it instead, because a person has probably
+    // made a typing error.
     if page.volumes.is_empty()
         && client.volume(&folder).await.is_err_and(|e| e.kind() == ErrorKind::NotFound)
     {

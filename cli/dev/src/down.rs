@@ -67,7 +67,8 @@ pub async fn destroy(dev: &DevCluster) -> Result<()> {
     Ok(())
 }
 
-/// Clients go first, because they need the MDS to release their tasks and volumes.
+/// Stops all daemons. Snapclone and the gateways stop first, because they need the MDS to release
+/// their tasks and volumes.
 async fn stop_all(dev: &DevCluster) -> Result<Vec<StoppedDaemon>> {
     let (workers, servers) = dev.daemons().into_iter().partition(|spec| spec.role.is_client());
     let workers = stop_together(workers).await?;

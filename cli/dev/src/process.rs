@@ -47,7 +47,7 @@ pub(crate) fn start(daemon: &DaemonSpec, on_new_disk: bool) -> Result<Child> {
         .arg0("ogee")
         .args(daemon.arguments())
         .env(DETACH_VARIABLE, "1")
-        // They may be meant for another cluster.
+        // Remove the user's settings, which may be meant for another cluster.
         .env_remove("OGEE_TLS_DIR")
         .env_remove("OGEE_MDS")
         .envs(gateway_environment(daemon))

@@ -44,7 +44,8 @@ pub async fn up(
     let cluster = dev.connect("ogee dev up")?;
     let mut members = Vec::new();
     for spec in dev.daemons() {
-        // The MDS numbers chunkservers as they arrive, and `cs-2` should be chunkserver 2.
+        // Start new chunkservers one at a time, because the MDS numbers them in order of arrival,
+        // and `cs-2` should be chunkserver 2.
         if spec.role == layout::Role::Chunkserver && !spec.log().exists() {
             ready::wait(cluster.mds(), &mut members, warn, args, Goal::Registered).await?;
         }

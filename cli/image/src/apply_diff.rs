@@ -43,7 +43,7 @@ enum DiffChange {
 }
 
 impl DiffChange {
-    /// What it does to a part of its range.
+    /// The change restricted to `part` of its range.
     fn part(&self, part: Range<u64>) -> Self {
         match self {
             Self::Data { offset, data } => {
@@ -352,7 +352,7 @@ async fn write_all<D: BlockDevice>(
     Ok(data_bytes)
 }
 
-/// RBD has no sectors, so a change may begin and end anywhere.
+/// Applies one change. RBD has no sector size, so a change may begin and end at any byte.
 async fn write<D: BlockDevice>(device: &D, change: DiffChange) -> Result<u64> {
     let sector = u64::from(device.info().sector_bytes);
     let Range { start, end } = change.range();

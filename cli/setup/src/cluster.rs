@@ -1,4 +1,4 @@
-//! What `ogee setup` asks the host's cluster before it changes a daemon that serves.
+//! The checks that `ogee setup` asks the cluster for before it changes a running daemon.
 
 use crate::Result;
 use crate::plan::SetupRequest;
@@ -73,8 +73,8 @@ pub(crate) async fn registered_ports(root: &Path, host: &Address) -> Vec<u16> {
     addrs.filter(|addr| addr.ip() == own.ip()).map(|addr| addr.port()).collect()
 }
 
-/// Waits until guests can do without the daemons that run at these addresses. `instead` tells the
-/// user how to continue if they cannot.
+/// Waits until the daemons at these addresses can be stopped without stalling guests. `instead`
+/// tells the user how to proceed if that does not happen.
 pub(crate) async fn wait_until_spare(
     root: &Path,
     daemons: &[&Address],
@@ -121,7 +121,8 @@ async fn objections(root: &Path, running: &[String]) -> Result<Vec<String>> {
     }
 }
 
-/// Refuses another pool for a disk with replicas, because its chunkserver could not start.
+/// Refuses to move a disk that has replicas to another pool, because its chunkserver could then not
+/// start.
 pub(crate) async fn check_pool(root: &Path, request: &SetupRequest) -> Result<()> {
     let Some(pool) = &request.pool else { return Ok(()) };
     for disk in &request.disks {
@@ -144,8 +145,8 @@ pub(crate) async fn check_pool(root: &Path, request: &SetupRequest) -> Result<()
     Ok(())
 }
 
-/// Refuses new zones that leave a pool too few. It skips stopped chunkservers, because the whole
-/// cluster may be down with them.
+/// Refuses zone changes that would leave a pool with too few zones. Stopped chunkservers are not
+/// checked, because the whole cluster may be down with them.
 pub(crate) async fn check_zones(root: &Path, new_zones: &[(Address, String)]) -> Result<()> {
     let moved: BTreeMap<String, String> = new_zones
         .iter()

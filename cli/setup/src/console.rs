@@ -1,7 +1,7 @@
 //! Prepares the web console of a storage host: its options, and a certificate for HTTPS.
 //!
-//! The certificate has an authority of its own, whose key is discarded at once. So a browser that
-//! trusts this authority trusts nothing but this console.
+//! The certificate is signed by its own certificate authority, whose key is discarded at once. So a
+//! browser that trusts this authority trusts nothing but this console.
 
 use crate::tls::OUTSIDER_LIFE;
 use crate::{CONFIG_DIR, Result, make_folder, replace, user_ids, within};

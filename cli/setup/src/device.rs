@@ -173,7 +173,8 @@ impl BlockDevice {
                 "{shown} is too small; a disk needs at least 512 MiB"
             )));
         }
-        // Otherwise a drive with read errors could pass for one without signatures.
+        // Test that the device is readable. Otherwise a drive with read errors could be mistaken
+        // for one without signatures.
         let start = file.rewind().and_then(|()| file.read_exact(&mut vec![0; 1 << 20]));
         start.on_file("read", &self.path)
     }
@@ -198,7 +199,8 @@ impl BlockDevice {
             return Ok(Some(format!("is mounted at {}", at.display())));
         }
         let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
-        // Neither a loop device nor QEMU opens a device exclusively.
+        // Look for loop devices and processes that use the device, because neither a loop device
+        // nor QEMU opens it exclusively.
         let is_own_node = |path: &Path| {
             let is_own = |node: fs::Metadata| {
                 node.file_type().is_block_device() && node.rdev() == self.number
@@ -252,8 +254,8 @@ impl BlockDevice {
     /// What the device and its partitions hold. The list is empty if there is no signature, or only a
     /// file system that Ogee has created and not used yet.
     ///
-    /// The newest files show only after a journal is replayed, which writes to the device. That
-    /// happens only if `may_replay` is set or the file system is Ogee's.
+    /// The newest files are visible only after the journal has been replayed, which writes to the
+    /// device. So the journal is replayed only if `may_replay` is set or the file system is Ogee's.
     pub(crate) fn contents(&self, may_replay: bool) -> Result<Vec<Content>> {
         let parts = self.parts()?;
         let mut found = vec![];

@@ -7,8 +7,8 @@
 //! is done, so an interrupted command can be repeated. A new chunkserver never gets the port of one
 //! that the MDS knows, so the port tells the old configuration file from the new one.
 //!
-//! An id stands for all chunkservers of its drive. The one that the user has named is removed last,
-//! so that a repeated command still finds the others by it.
+//! A chunkserver's id stands for all chunkservers of its drive. The chunkserver that the user has
+//! named is removed last, so that a repeated command can still find the others through it.
 
 use crate::fstab::{self, Fstab};
 use crate::new_disk::{self, DiskCheck, NewDisk, lock_host};
@@ -249,7 +249,8 @@ impl<'a> HostDisks<'a> {
                 serving.push(id.to_string());
             }
         }
-        // If only some serve, an earlier run was interrupted.
+        // If only some of the drive's chunkservers are in service, an earlier command was
+        // interrupted, and this one continues it.
         if serving.len() == disks.len() {
             return Err(fail::conflict(format!(
                 "{shown} is in use by chunkserver {}; if that is stopped, run: ogee setup --start",
@@ -313,7 +314,7 @@ impl<'a> HostDisks<'a> {
 
     /// Starts chunkservers now and at each boot, and waits until they report to the MDS.
     async fn start(&self, locals: &[LocalDisk]) -> Result<AddedDrive> {
-        // A host that had no disk has no worker yet.
+        // A host that had no disk does not run snapclone yet.
         if has_systemd(self.root)
             && self.local_disks()?.len() == locals.len()
             && !crate::units::is_masked(self.root, WORKER_UNIT)
@@ -372,7 +373,8 @@ impl<'a> HostDisks<'a> {
     ) -> Result<OldDisk> {
         let id = old.id;
         let data_dir = old.location.as_ref().map(|location| Path::new(&location.data_dir));
-        // The host may have changed its address while the disk was dead.
+        // Match by data folder as well as by address, because the host may have changed its address
+        // while the disk was dead.
         let is_its_file = |local: &LocalDisk| {
             let is_same_place =
                 local.config.host == old.host && Some(&*local.config.data_dir) == data_dir;
@@ -473,7 +475,8 @@ impl<'a> HostDisks<'a> {
         for old in olds {
             let id = old.server.id;
             let need = cluster::check_erase(self.mds(), id).await?;
-            // The list may be from before the first heartbeats to a new leader of the MDS.
+            // List the chunkservers again, because the earlier list may be from before a new MDS
+            // leader had received heartbeats.
             let known = cluster::chunkservers(self.mds()).await?;
             let server = known.into_iter().find(|disk| disk.id == id);
             let server = server.unwrap_or_else(|| old.server.clone());
@@ -570,7 +573,8 @@ impl<'a> HostDisks<'a> {
         disk: &NewDisk,
         known: &[Chunkserver],
     ) -> Result<()> {
-        // Only heartbeats tell this, so for a long-dead disk the others of its pool have to.
+        // Only heartbeats report encryption, so for a disk that has long been dead, infer it from
+        // the other disks of its pool.
         let was_encrypted = old.encrypted.unwrap_or_else(|| {
             known.iter().any(|other| other.pool == old.pool && other.encrypted == Some(true))
         });
@@ -618,7 +622,8 @@ impl<'a> HostDisks<'a> {
         let lock = lock_host(self.root)?;
         let known = cluster::chunkservers(self.mds()).await?;
         let mut olds = self.find(id, &known, &command).await?;
-        // A partition that was added during the wait is not drained.
+        // A chunkserver that was added to the drive during the wait has not been drained, so keep
+        // it.
         olds.retain(|old| drained.contains(&old.server.id));
         for old in &olds {
             if let Some(local) = &old.local {
@@ -706,7 +711,8 @@ impl<'a> HostDisks<'a> {
                 )));
             }
         } else if may_hang(old, local) {
-            // It could not write its checkpoints, and does not exit until the drive answers.
+            // A process that is stuck on its drive could not write its checkpoints, and would not
+            // exit until the drive answers. So kill it, and do not wait.
             systemctl("disable --now --no-block", &unit)?;
             // This fails if it has exited after all.
             let _ = systemctl("kill --signal=SIGKILL", &unit);

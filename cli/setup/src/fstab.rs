@@ -57,8 +57,8 @@ impl Fstab {
     }
 }
 
-/// Makes systemd read the file again. Otherwise it would unmount a new drive at a mount point whose
-/// former drive is gone.
+/// Makes systemd read fstab again. Otherwise it would unmount a new drive that is mounted where a
+/// removed drive used to be.
 pub(crate) fn reload(root: &Path) -> Result<()> {
     if crate::units::has_systemd(root) {
         run_tool("systemctl daemon-reload", &[])?;

@@ -176,7 +176,8 @@ async fn set_up_with(
     let published = read_if_exists(&nodes_file)?.unwrap_or_default();
     let published: Vec<Address> = published.lines().skip(1).flat_map(str::parse).collect();
     let mut request = request_of(&args, &files, &published)?;
-    // A trial on one host may keep all its replicas on the partitions of one drive.
+    // Record which chunkservers share a drive, except for a trial on one host, which may keep all
+    // its replicas on the partitions of one drive.
     if !args.one_host {
         let names = match &added {
             Some(added) => added.drive_names.to_vec(),
@@ -199,7 +200,8 @@ async fn set_up_with(
     plan.former_nodes.extend(published);
     let owner = user_ids(args.root, USER)?;
     let is_used = |disk: &Disk| UsedDisk::peek(&within(args.root, &disk.data_dir)).is_some();
-    // That check reads all disks of the host, and an empty one may be replacing one that hangs.
+    // Skip this check when an empty disk is added. It reads all disks of the host, and the new disk
+    // may be replacing one that hangs.
     if added.is_none() || request.disks.iter().any(is_used) {
         reuse::check(args.root, &request, &plan, owner.0).await?;
     }
@@ -221,7 +223,7 @@ async fn set_up_with(
     let has_disks = units.iter().any(|unit| unit.starts_with(&plan::chunkserver_unit("")));
     if has_disks && !units::is_masked(args.root, WORKER_UNIT) {
         units.push(WORKER_UNIT.to_owned());
-        // The package brings it, but `make install-units` does not.
+        // The package installs this file, but `make install-units` does not.
         if !config_dir.join(WORKER_FILE).exists() {
             let text = include_str!("../../../packaging/etc/snapclone.toml");
             write.push((WORKER_FILE.into(), text.to_owned()));
@@ -246,7 +248,7 @@ async fn set_up_with(
         make_folder(args.root, &folder, 0o700, owner)?;
     }
     if (is_new_host || args.new_mds) && nodes_file.exists() {
-        // The node would wait for the nodes of the old MDS.
+        // Remove the list of the old MDS's nodes, or the new node would wait for them.
         std::fs::remove_file(&nodes_file).on_file("remove", &nodes_file)?;
     }
     let had_console = console::is_set_up(args.root);
@@ -266,7 +268,8 @@ async fn set_up_with(
         restarts.extend(had_console.then(|| console::UNIT.to_owned()));
         units.push(console::UNIT.to_owned());
     }
-    // The file of the MDS comes last, so that an interrupted first run is repeated as one.
+    // Write the MDS's file last, so that an interrupted first setup is still treated as a first
+    // setup when it is repeated.
     write.iter().rev().try_for_each(|(name, text)| replace(&config_dir.join(name), text))?;
     written.extend(write.iter().map(|(name, _)| config_dir.join(name).display().to_string()));
     let mut failed = vec![];
@@ -291,8 +294,8 @@ async fn set_up_with(
     })
 }
 
-/// Completes the user's options with what the host and its disks remember. `published` are the
-/// other MDS nodes that its own has last known.
+/// Completes the user's options from the host's existing configuration and disks. `published` lists
+/// the other MDS nodes that this host's node last knew.
 fn request_of(
     args: &HostOptions<'_>,
     files: &HostFiles,
@@ -304,7 +307,8 @@ fn request_of(
     }
     let mut join = args.join.to_vec();
     join.extend(args.invitation.into_iter().flat_map(nodes_of));
-    // A new disk, or a node at a new address, has only its file to find the others.
+    // A new chunkserver, or an MDS node at a new address, can find the other nodes only through its
+    // configuration file, so that must list them all.
     let needs_all = args.changes_address || !args.disks.is_empty();
     let has_ips = present.as_ref().is_some_and(|own| !own.is_name());
     if needs_all && has_ips && !args.new_mds && join.is_empty() {
@@ -447,8 +451,8 @@ pub fn change_client(
     write_client_file(root, &text)
 }
 
-/// Brings the MDS nodes in this host's `client.conf` up to date. Leaves a list with host names
-/// alone, and one that has only a proxy.
+/// Updates the list of MDS nodes in this host's `client.conf`. It leaves the list unchanged if it
+/// has host names, or only the address of a proxy.
 pub async fn refresh_client() -> Result<()> {
     let root = Path::new("/");
     let Some(present) = read_client_file(root)? else { return Ok(()) };
@@ -592,13 +596,14 @@ fn make_folder(root: &Path, folder: &Path, mode: u32, (user, group): (u32, u32))
         make_folder(root, parent, 0o755, (user, group))?;
     }
     let made = std::fs::DirBuilder::new().mode(mode).create(&path);
-    // Whatever the umask is, other users must get through a parent to their own folders.
+    // Set the mode explicitly, whatever the umask, because other users must be able to traverse a
+    // parent to reach their own folders.
     let made = made.and_then(|()| std::fs::set_permissions(&path, PermissionsExt::from_mode(mode)));
     made.and_then(|()| chown(&path, Some(user), Some(group))).on_file("create", &path)
 }
 
-/// Replaces a file atomically. It keeps its mode and owner, because the user may have put a secret
-/// there. The daemons' user can read a new one regardless of the umask.
+/// Replaces a file atomically. An existing file keeps its mode and owner, because the user may have
+/// put a secret there. A new file is readable by the daemons' user regardless of the umask.
 fn replace(path: &Path, text: &str) -> Result<()> {
     if let Some(dir) = path.parent() {
         std::fs::create_dir_all(dir).on_file("create", dir)?;

@@ -280,7 +280,8 @@ pub(crate) fn system_drive_warning(root: &Path, at: &Path) -> Option<String> {
     })
 }
 
-/// A line for a file system that no longer exists could keep the host from booting.
+/// Refuses a device that fstab refers to. After the device was erased, that line could keep the
+/// host from booting.
 fn refuse_if_in_fstab(device: &BlockDevice, fstab: &Fstab, except: &[PathBuf]) -> Result<()> {
     let parts = device.parts()?;
     let mut tags = vec![];
@@ -405,7 +406,7 @@ fn advice_to_erase(device: &BlockDevice) -> String {
     )
 }
 
-/// How well a device could hide the data of a chunkserver from the search in [`BlockDevice`].
+/// How easily a chunkserver's data on a device could have escaped the search in [`BlockDevice`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Visibility {
     /// It is blank, or all its content was identified.
@@ -438,10 +439,11 @@ impl Visibility {
     }
 }
 
-/// Refuses a device that shows no chunkserver, but may be the drive of one that does not run.
+/// Refuses a device on which no chunkserver was found, but which may be the drive of a chunkserver
+/// that is not running.
 ///
-/// A drive that was used elsewhere is a normal replacement for a dead one. So a device that can be
-/// read is refused only if the suspected chunkserver has data that no other disk can supply.
+/// A drive that was used elsewhere is a normal replacement for a dead one. So a readable device is
+/// refused only if the suspected chunkserver has data that no other disk can supply.
 async fn refuse_if_suspect(
     device: &BlockDevice,
     visibility: Visibility,
@@ -480,7 +482,8 @@ async fn refuse_if_suspect(
         }
         Err(error) => error,
     };
-    // A host must be able to add a disk before its MDS runs, as long as it misses none of its own.
+    // A host must be able to add a disk before its MDS runs, provided that none of its own disks is
+    // missing.
     let own = HostFiles::read(&check.root.join(CONFIG_DIR))?.chunkserver_configs()?;
     let misses_disk = || own.values().any(|disk| !within(check.root, &disk.data_dir).exists());
     if visibility.is_opaque() || (visibility == Visibility::Cluttered && misses_disk()) {
@@ -493,15 +496,16 @@ async fn refuse_if_suspect(
     Ok(())
 }
 
-/// Whether a chunkserver serves on this host, so that its device is in use and cannot be the one
-/// that is being checked. The MDS alone cannot tell, because it notices a stop only after seconds.
+/// Whether a chunkserver is running on this host, so that its device is in use and cannot be the
+/// one being checked. The MDS's state alone is not enough, because the MDS notices a stop only
+/// after several seconds.
 fn is_running_here(disk: &Chunkserver) -> bool {
     disk.state() == ChunkserverState::Up
         && disk.addr.parse().is_ok_and(|addr| cluster::listener_at(&addr).is_some())
 }
 
 /// Whether the data of `disk` may be on these drives of `host`, although the search has not found
-/// it. Device names prove nothing to the contrary, because a reboot may change them.
+/// it. A different device name does not rule that out, because a reboot may change the names.
 fn may_be_on(disk: &Chunkserver, host: &str, drives: &[Drive], visibility: Visibility) -> bool {
     let location = disk.location.clone().unwrap_or_default();
     let pairs = || location.drives.iter().flat_map(|old| drives.iter().map(move |new| (old, new)));

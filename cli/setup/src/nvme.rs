@@ -18,7 +18,8 @@ pub fn nvme_address(text: &str) -> Result<SocketAddr, AddressError> {
     Address::of_host(text, PORT).or_else(|_| text.parse())?.local()
 }
 
-/// A reload keeps the guests of this host running.
+/// The systemctl verbs that apply the change. They reload the daemon, which keeps this host's
+/// guests running.
 fn verbs(is_gateway: bool) -> &'static [&'static str] {
     if is_gateway { &["enable", "reload-or-restart"] } else { &["try-reload-or-restart"] }
 }
@@ -46,7 +47,8 @@ pub fn set_nvme_gateway(root: &Path, listen: Option<SocketAddr>, start: bool) ->
     let file = write_client_file(root, &plan::with_nvme_gateway(&present, listen))?;
     for verb in verbs(listen.is_some()).iter().filter(|_| start) {
         if let Err(error) = systemctl(verb, UNIT) {
-            // The daemon keeps a host's only path. Its next start must not drop that either.
+            // The daemon refuses to drop an NVMe host's only path. Restore the file, so that its
+            // next start does not drop the path either.
             write_client_file(root, &present)?;
             return Err(error);
         }
@@ -54,7 +56,8 @@ pub fn set_nvme_gateway(root: &Path, listen: Option<SocketAddr>, start: bool) ->
     Ok(file)
 }
 
-/// The daemon also serves this host's guests, so it must not get an address that it cannot use.
+/// Checks that the host daemon can listen at this address. It also serves this host's guests, so a
+/// bad address must not keep it from starting.
 fn check(listen: SocketAddr, may_run: bool) -> Result<()> {
     // The unit has no privileges.
     if listen.port() < 1024 {

@@ -1,8 +1,8 @@
 //! Computes a host's configuration files for `ogee setup`. Planning is pure: text in, text out.
 //!
-//! In an existing file only the lines change that the request is about. A list of MDS nodes only
-//! grows, except for a new MDS or new addresses.
-//! The daemon's own parser validates each new text before anything is written.
+//! In an existing file, only the lines that the request concerns are changed. A list of MDS nodes
+//! only grows, except for a new MDS or new addresses. The daemon's own parser validates each new
+//! text before anything is written.
 
 use crate::Result;
 use ogee_chunkserver::ChunkserverConfig;
@@ -68,11 +68,12 @@ pub(super) struct SetupRequest {
     pub(super) host: String,
     /// The host's zone, if it was named.
     pub(super) zone: Option<String>,
-    /// `zone` is only that of `disks`, even if the host's other disks share one.
+    /// `zone` applies only to `disks`, even if the host's other disks share one zone.
     pub(super) keeps_other_zones: bool,
     /// The pool of `disks`, if it was named.
     pub(super) pool: Option<String>,
-    /// The MDS would take an empty disk at such a port for an old one that is not mounted.
+    /// The ports that the cluster's chunkservers have at this address. A new disk must not get one,
+    /// because the MDS would take it for the old disk with its file system not mounted.
     pub(super) registered_ports: Vec<u16>,
     /// Move the daemons to `address`. Unless `join` is empty, it replaces the other nodes.
     pub(super) changes_address: bool,
@@ -185,7 +186,8 @@ impl SetupRequest {
         if self.changes_address { self.address.with_port(old.port()) } else { old.clone() }
     }
 
-    /// The same for metrics or a gateway beside it. An address on another network stays.
+    /// Like `listen_for`, for the metrics or gateway address of a daemon that listened at `old`. An
+    /// address on another network is kept.
     fn beside(&self, old: &Address, present: Option<&Address>) -> Option<Address> {
         present.map(|it| if it.host() == old.host() { self.listen_for(it) } else { it.clone() })
     }
@@ -323,7 +325,8 @@ fn mds_file(request: &SetupRequest, present: Option<&str>) -> Result<(String, Ve
     Ok((edited(MDS_FILE, text, &config, &wanted)?, nodes))
 }
 
-/// Changes the lines of `text`, which says `present`, so that it says `wanted`.
+/// Edits `text`, which parses as `present`, so that it parses as `wanted`. Only the lines that
+/// differ are changed.
 fn edited<C>(file: &str, text: &str, present: &C, wanted: &C) -> Result<String>
 where
     C: Serialize + DeserializeOwned + PartialEq,
@@ -348,7 +351,8 @@ where
     Ok(text)
 }
 
-/// Not a table, so that people can append settings to the file.
+/// The TLS setting as a dotted key and not a TOML table, so that people can append top-level
+/// settings to the file.
 fn tls_line(request: &SetupRequest) -> String {
     let dir = request.tls.as_ref().map(|dir| toml::Value::from(dir.display().to_string()));
     dir.map_or(String::new(), |dir| format!("tls.dir = {dir}\n"))
@@ -404,7 +408,7 @@ pub(super) fn client_nodes(text: &str) -> Vec<Address> {
     list.trim_matches(['"', '\'']).split(',').flat_map(|addr| addr.trim().parse()).collect()
 }
 
-/// The clients' file. `replaces`: it keeps no other nodes.
+/// The new text of `client.conf`. With `replaces`, it keeps no MDS nodes other than `nodes`.
 pub(super) fn client_file(
     nodes: &[Address],
     present: Option<&str>,
@@ -458,7 +462,8 @@ fn changed_chunkserver(
     let is_named = request.disks.iter().any(|disk| disk.data_dir == old.data_dir);
     // On a host with several zones, `--disk` with `--zone` is only about that disk.
     let is_for_all = !request.keeps_other_zones && (has_one_zone || request.disks.is_empty());
-    // A mounted partition that has a file already moves all chunkservers of its drive.
+    // Naming one partition that is already configured changes the zone of all chunkservers on its
+    // drive.
     let is_on_named_drive = old.drive.is_some() && named_drives.contains(&old.drive);
     let zone = request.zone.as_ref().filter(|_| is_named || is_on_named_drive || is_for_all);
     ChunkserverConfig {
@@ -523,7 +528,8 @@ fn chunkserver_file(
     let port = (CHUNKSERVER_PORT..).find(|port| !taken.contains(port)).unwrap_or(CHUNKSERVER_PORT);
     let listen = request.address.with_port(port);
     let data_dir = toml::Value::from(disk.data_dir.display().to_string());
-    // Disks that stop together must name the same host, even if that was renamed.
+    // Reuse the host name of the other disks, even if the machine was renamed, because disks that
+    // stop together must have the same host.
     let host = known.values().next().map_or(&request.host, |other| &other.host);
     let pool = request.pool.as_ref().or(disk.former.as_ref().map(|former| &former.pool));
     format!(
@@ -559,8 +565,9 @@ fn zones_of(disks: &BTreeMap<String, ChunkserverConfig>) -> BTreeSet<&String> {
     disks.values().map(|config| &config.zone).collect()
 }
 
-/// All disks of a host share a zone, unless the host is the whole cluster. `is_bare`: the host has
-/// no file of a disk yet, perhaps because it was reinstalled.
+/// Chooses a new disk's zone. All disks of a host share one, unless the host is the whole cluster.
+/// `is_bare` says that the host has no chunkserver configuration yet, perhaps because it was
+/// reinstalled.
 fn zone(
     request: &SetupRequest,
     disk: &Disk,

@@ -54,7 +54,8 @@ pub(crate) async fn check(
                 )));
             }
         }
-        // A new system, or the disk's former host, may have given the user another id.
+        // A reinstalled system, or the disk's former host, may have given the daemons' user another
+        // uid.
         let is_named = request.disks.iter().any(|disk| disk.data_dir == *dir);
         if (plan.is_new_host || is_named) && path.metadata().is_ok_and(|found| found.uid() != user)
         {

@@ -16,7 +16,7 @@ use ogee_proto::mds::{CertificateLife, JoinRequest};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// A storage host names itself, so its invitation has this in the place of a name.
+/// The placeholder name in an invitation for a storage host, which chooses its own name.
 const NEW_STORAGE_HOST: &str = "new-storage-host";
 
 /// The usual life of a certificate for HTTPS or NBD.
@@ -42,8 +42,8 @@ pub fn make_folder_of(root: &Path, role: Role) -> Result<PathBuf> {
     Ok(within(root, &folder_of(role)))
 }
 
-/// Uses up an invitation for a certificate in `dir`. It may replace only one of the same member,
-/// because running guests may depend on what is there.
+/// Redeems an invitation, and stores the certificate in `dir`. It replaces only a certificate of
+/// the same member, because running guests may depend on the existing one.
 pub async fn join_into(dir: &Path, invitation: &Invitation) -> Result<()> {
     if dir.join(KEY_FILE).exists() {
         let authority = std::fs::read_to_string(dir.join(CA_FILE)).unwrap_or_default();
@@ -64,7 +64,7 @@ pub async fn join_into(dir: &Path, invitation: &Invitation) -> Result<()> {
     join(invitation).await?.store(dir).or_failure("store the certificate")
 }
 
-/// Uses up an invitation. The MDS never sees the new key.
+/// Redeems an invitation for a certificate. The MDS never sees the new private key.
 pub async fn join(invitation: &Invitation) -> Result<Credentials> {
     let network = Network::invited(invitation).or_usage("read the token")?;
     let config = ClusterConfig { mds: invitation.mds.clone(), network, ..Default::default() };
@@ -72,7 +72,8 @@ pub async fn join(invitation: &Invitation) -> Result<Credentials> {
     let key = NewKey::generate().or_failure("make a key")?;
     let request = JoinRequest { public_key: key.public().to_vec().into() };
     let issued = match cluster.mds().join(request).await {
-        // Only the MDS decides whether it is too late, because this host's clock may be ahead.
+        // Check the expiry only after the MDS has failed the call, because this host's clock may be
+        // ahead.
         Err(_) if invitation.has_expired() => {
             return Err(fail::usage(
                 "the token has expired by this host's clock; if `timedatectl` shows the right \

@@ -1,7 +1,8 @@
 //! Starts and stops the systemd units, and remembers which of them run with old settings.
 //!
-//! Invariant: a unit is noted before its file changes. The note names one run of the unit, so any
-//! restart voids it, and a repeated `ogee setup --start` completes an interrupted one.
+//! Invariant: a unit is recorded as outdated before its configuration file changes. The record
+//! names one invocation of the unit, so any restart invalidates it, and repeating
+//! `ogee setup --start` completes an interrupted run.
 
 use crate::Result;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
@@ -23,7 +24,7 @@ pub(crate) fn is_masked(root: &Path, unit: &str) -> bool {
     link.is_ok_and(|target| target == Path::new("/dev/null"))
 }
 
-/// Returns its output, once the daemon is ready or has ended.
+/// Runs systemctl, and returns its output once the daemon is ready or has exited.
 pub(crate) fn systemctl(verb: &str, unit: &str) -> Result<String> {
     let command = format!("systemctl {verb} {unit}");
     let done =
@@ -35,7 +36,7 @@ pub(crate) fn systemctl(verb: &str, unit: &str) -> Result<String> {
     Err(fail::failure(text))
 }
 
-/// Empty if the unit has not run.
+/// The id that systemd has given the unit's current run. Empty if the unit has not run.
 fn invocation(unit: &str) -> Result<String> {
     systemctl("show --value --property=InvocationID", unit)
 }
@@ -69,9 +70,10 @@ pub(crate) fn note_outdated(root: &Path, restarts: &[(String, Address)]) -> Resu
     crate::replace(&root.join(OUTDATED_FILE), &lines.concat())
 }
 
-/// Stops `restarts`, and starts all `units`. One that fails must not leave the others stopped, so
-/// this continues, and returns the first error. `bystanders` that it has not stopped may fail,
-/// because a new disk often replaces a dead one. Returns those that did.
+/// Stops `restarts`, and then starts all `units`. It continues after a failure, so that the other
+/// units are not left stopped, and returns the first error. A unit in `bystanders` that it has not
+/// stopped is allowed to fail, because a new disk often replaces a dead one. Returns those that
+/// failed.
 pub(crate) fn start(
     units: &[String],
     restarts: &[String],

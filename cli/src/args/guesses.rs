@@ -1,12 +1,13 @@
-//! What happens to a command that Ogee does not have: a synonym is accepted, and anything else gets
-//! the right command as a hint.
+//! Handles unknown commands: a synonym of a real command is accepted, and anything else gets a hint
+//! that names the right command.
 //!
-//! Invariant: a hint names a command that destroys something only if the user has typed its verb.
+//! Invariant: a hint suggests a destructive command only if the user has typed its verb.
 
 use clap::Command;
 use std::ffi::OsString;
 
-/// Words of rbd, Incus, Docker and others. One applies unless a sibling has that name.
+/// The verbs that rbd, Incus, Docker and others use for our commands. A synonym is ignored where a
+/// sibling command has that name.
 const SYNONYMS: &[(&str, &[&str])] = &[
     ("ls", &["list"]),
     ("show", &["info", "inspect", "get"]),
@@ -28,7 +29,7 @@ const SYNONYMS: &[(&str, &[&str])] = &[
     ("repo", &["repository"]),
 ];
 
-/// Other places where users look for a command. These run it.
+/// Other places where users look for a command, each with the real command that it runs.
 const SHORTCUTS: &[(&str, &str)] = &[
     ("cluster status", "status"),
     ("cluster events", "events"),
@@ -43,7 +44,7 @@ const SHORTCUTS: &[(&str, &str)] = &[
     ("volume rollback", "snapshot rollback"),
 ];
 
-/// Words for which the right command has another name.
+/// Words that users know from other tools, each with the command to suggest.
 const HINTS: &[(&str, &str)] = &[
     ("health", "status"),
     ("df", "pool ls"),
@@ -89,7 +90,7 @@ const DESTRUCTIVE: &[&str] = &[
     "end-rehearsal",
 ];
 
-/// Options that switch a protection off. clap must not propose them for a misspelt one.
+/// Options that disable a safety check. clap must not suggest them for a misspelt option.
 pub(super) const DANGEROUS_OPTIONS: &[&str] =
     &["--force", "--now", "--yes", "--steal", "--wipe", "--replace", "--all"];
 
@@ -102,7 +103,7 @@ pub(super) fn with_synonyms(command: Command) -> Command {
     })
 }
 
-/// A word of the command line that is no command at its place.
+/// A word on the command line that is not a valid command at its position.
 pub(super) struct Unknown<'a> {
     /// The names of the commands before it.
     path: Vec<&'a str>,
@@ -178,7 +179,8 @@ impl<'a> Unknown<'a> {
         if let Some((_, hint)) = HINTS.iter().find(is_meant) {
             return vec![(*hint).to_owned()];
         }
-        // The usual verbs exist under most nouns, so another noun's would not be what was meant.
+        // Do not suggest a common verb under another noun. Most nouns have those verbs, so the
+        // suggestion would not be what the user meant.
         let is_usual = ["create", "add", "ls", "show", "set", "rm"].contains(&self.verb());
         let is_risky = DESTRUCTIVE.contains(&self.verb());
         if self.path.is_empty() || !(is_usual || is_risky) {
@@ -195,7 +197,8 @@ impl<'a> Unknown<'a> {
         let similarity = |name: &&str| strsim::jaro(name, &self.word);
         let closest =
             siblings.map(Command::get_name).max_by(|a, b| similarity(a).total_cmp(&similarity(b)));
-        // The next best match for a misspelt `detach` would be its opposite.
+        // Suggest nothing if the closest match is destructive. The next closest could mislead: for
+        // a misspelt `detach`, it would be `attach`.
         let meant = closest.filter(|name| similarity(name) > 0.8 && !DESTRUCTIVE.contains(name));
         Vec::from_iter(meant.map(|name| [&self.path[..], &[name]].concat().join(" ")))
     }

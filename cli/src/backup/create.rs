@@ -63,7 +63,7 @@ struct CreatedBackup {
     seconds: f64,
 }
 
-/// A failed copy leaves no backup of that volume.
+/// Runs `ogee backup create`. If the copy of a volume fails, no backup of that volume is left.
 pub(crate) async fn run(context: &Context, args: CreateArgs) -> Result<()> {
     let action = format!("back up {}", joined(&args.sources, ", "));
     create(context, args, Guests::Undisturbed).await.context(action)

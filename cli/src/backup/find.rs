@@ -1,5 +1,5 @@
-//! Finds the backup that a command names. If the command knows a cluster, the present names of that
-//! cluster's volumes count too.
+//! Finds the backup that a command names. If a cluster is configured, a backup can also be named by
+//! the current name of its volume.
 
 use super::repo_args::{ReadArgs, repo_failed};
 use crate::{Context, Result};
@@ -28,7 +28,8 @@ impl ReadArgs {
     }
 }
 
-/// Asks with the command's cluster, if it has one. If that fails, warns and asks without it.
+/// Runs `ask` with the command's cluster, if one is configured. If that fails, prints a warning and
+/// runs it without the cluster.
 pub(super) async fn with_any_cluster<T>(
     context: &Context,
     ask: impl AsyncFn(&Asker<'_>) -> std::result::Result<T, RepoError>,

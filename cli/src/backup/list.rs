@@ -57,7 +57,8 @@ pub(crate) struct LsArgs {
 
 /// Lists the newest backups, oldest first.
 pub(crate) async fn ls(context: &Context, args: &LsArgs) -> Result<()> {
-    // A script must not take a part for the whole.
+    // JSON output is not truncated by default, because a script could mistake a partial list for
+    // the whole.
     let default = if args.all || context.out.json { usize::MAX } else { TABLE_ROWS };
     let limit = args.limit.map_or(default, usize::from);
     let repo = args.repo.open(context).await?;

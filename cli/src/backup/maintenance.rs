@@ -19,7 +19,7 @@ use ogee_snapclone::{
 };
 use std::time::Duration;
 
-/// Backup ids in one message. `--json` has all.
+/// The maximum number of backup ids in one message. The output of `--json` has all of them.
 const IDS_SHOWN: usize = 5;
 
 #[derive(Debug, Clone, Args)]
@@ -74,7 +74,8 @@ fn trusted(text: &str) -> std::result::Result<Trusted, BackupIdError> {
     if text == "all" { Ok(Trusted::All) } else { text.parse().map(Trusted::One) }
 }
 
-/// Refuses a bare number: days that are taken for seconds would cost backups.
+/// Parses a duration, which must have a unit. A number of days that was taken for seconds would
+/// delete backups.
 fn seconds_with_unit(text: &str) -> std::result::Result<u64, &'static str> {
     let has_unit = text == "0" || text.ends_with(char::is_alphabetic);
     let seconds = SECONDS.parser::<u64>(0..=u32::MAX)(text).ok().filter(|_| has_unit);
@@ -198,7 +199,7 @@ fn not_checked(error: RepoError) -> CliError {
 }
 
 /// Runs `work` with a progress display. If the command's cluster does not answer, it may be lost,
-/// and the pins alone protect lazy volumes.
+/// so only the pins in the repository protect the backups of lazily restored volumes.
 async fn with_maintenance<T>(
     context: &Context,
     repo: &Repository,
@@ -229,7 +230,8 @@ pub(crate) async fn prune(context: &Context, args: &PruneArgs) -> Result<()> {
     }
     let repo = args.repo.open_for_maintenance(context).await?;
     let overrules = args.rules.keep.is_some() || args.rules.retire_after.is_some();
-    // Also if nothing is due: a script should fail on its first day, not on its ninetieth.
+    // Ask even if nothing would be removed yet, so that a script without `--yes` fails on its first
+    // run and not months later.
     if overrules && !args.dry_run && !args.confirm.yes {
         let plan = async |maintenance: &Maintenance<'_>| maintenance.prune(true).await;
         let plan = with_maintenance(context, &repo, args.rules.rules(), plan).await?;

@@ -80,8 +80,8 @@ impl ReadArgs {
     }
 }
 
-/// Parses a time with its zone, or `DURATION ago`, into milliseconds since 1970. Guessing the zone
-/// could put the time after an attack.
+/// Parses a time with its zone, or `DURATION ago`, into milliseconds since 1970. The zone is
+/// required, because a wrong guess could select a time after a ransomware attack.
 pub(crate) fn past_time(text: &str) -> std::result::Result<u64, &'static str> {
     let unix_ms = match text.strip_suffix(" ago") {
         Some(duration) => SECONDS.parser::<u64>(0..=u32::MAX)(duration)
@@ -122,7 +122,7 @@ impl RepoArgs {
         self.location(context).await?.open().await.map_err(|e| self.not_opened(e))
     }
 
-    /// Opens it even after an attack.
+    /// Opens the repository even if an attacker has overwritten or deleted its description.
     pub(crate) async fn open_for_maintenance(&self, context: &Context) -> Result<Repository> {
         self.location(context).await?.open_for_maintenance().await.map_err(|e| self.not_opened(e))
     }
@@ -156,7 +156,7 @@ impl RepoArgs {
         format!("{}{hosts}", given.collect::<String>())
     }
 
-    /// Where the repository is. For a name, `--repo-config` knows that, or else the cluster.
+    /// The repository's location. A name is looked up in `--repo-config`, and then in the cluster.
     pub(crate) async fn location(&self, context: &Context) -> Result<RepoLocation> {
         if is_url(&self.repo) {
             return Ok(self.given());
@@ -193,7 +193,7 @@ impl RepoArgs {
     }
 }
 
-/// Whatever cannot be a name counts as a URL, and fails later if it is none.
+/// Anything that is not a valid name is treated as a URL, and fails later if it is not one.
 pub(crate) fn is_url(repo: &str) -> bool {
     check_name(repo).is_err()
 }

@@ -115,7 +115,8 @@ impl RestoreView {
     }
 }
 
-/// A command knows its staging volume only while it runs, so it resumes nothing.
+/// Drives a restore for a command. Unlike a task, a command does not record its staging volume
+/// anywhere, so it cannot resume an earlier restore.
 #[derive(Debug)]
 struct CommandDriver {
     /// 0: none.
@@ -232,7 +233,7 @@ pub(crate) async fn restore_eagerly(
     Ok(done?.volume)
 }
 
-/// A signal stops the copy, but not the commit.
+/// Runs a restore. A signal interrupts the copy, but not the commit.
 async fn run_unless_stopped(restore: &Restore<'_>, repository: &str) -> Result<Restored> {
     let mut signals = StopSignals::listen()?;
     let &Restore { cluster, repo, index, .. } = restore;

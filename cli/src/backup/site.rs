@@ -178,7 +178,8 @@ fn conclude(
     Ok(())
 }
 
-/// Never guesses: the other cluster may be one for tests, with the same names.
+/// Chooses the site to restore. It never guesses among several, because the other one may be a test
+/// cluster with the same volume names.
 fn choose(sites: &[SiteSummary], from: Option<&str>) -> Result<u64> {
     let id = |site: &SiteSummary| format!("{:016x}", site.cluster);
     let meant: Vec<_> = sites.iter().filter(|s| id(s).starts_with(from.unwrap_or(""))).collect();

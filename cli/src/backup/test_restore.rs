@@ -129,7 +129,8 @@ async fn test_restore_and_report(context: &Context, args: &TestRestoreArgs) -> R
     let repository = args.repo.repo.clone();
     let mut report =
         TestRestoreReport { result: "unfinished", began_unix_ms, repository, ..Default::default() };
-    // A test restore that is killed must not leave the verdict of an earlier one.
+    // Overwrite the report first, so that a test restore which is killed does not leave the result
+    // of an earlier one.
     write_report(args, &report)?;
     let done = test_restore(context, args, &mut report).await;
     report.seconds = elapsed_seconds(start);
@@ -165,11 +166,12 @@ async fn test_restore(
     let repositories = Repositories::new([(name.clone(), args.repo.location(context).await?)]);
     report.describe(&index);
     let cluster = context.copying_cluster_with(repositories)?;
-    // The comparison needs no key, and may take hours.
+    // If the guest is to be booted, check its key now. The comparison before the boot needs no key,
+    // and may take hours.
     if let Some(key) = index.wrapped_key().filter(|_| args.boot.boot) {
         cluster.keys().unlock(key).await.map_err(|e| crate::key::backup_locked(&index, e))?;
     }
-    // Policies and site records leave out a volume with such a name.
+    // Use a staging name, so that policies and site records leave the volume out.
     let path = staging_path(&format!("test-restore-{:016x}", rng::nonzero_u64()), None);
     let path = VolumePath::parse(&path).or_failure("name the volume")?;
     let trying = try_out(context, &cluster, (&path, &name), (&repo, &index), (args, report));
@@ -243,7 +245,8 @@ async fn try_out(
     Ok(())
 }
 
-/// The volume is new, so whatever it cannot read is missing or wrong in the backup.
+/// Whether an error means that the backup is damaged. The volume is new, so any corruption that it
+/// reports must come from the backup.
 fn is_damage(error: &TransferError) -> bool {
     match error {
         TransferError::Repo(error) => error.kind == RepoErrorKind::Corrupt,

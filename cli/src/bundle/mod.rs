@@ -1,4 +1,5 @@
-//! `ogee cluster support-bundle`: what somebody needs to help from afar, in one archive.
+//! `ogee cluster support-bundle`: collects what is needed for remote troubleshooting into one
+//! archive.
 //!
 //! Invariants: only the sources named here go in, never a whole folder, and all of them pass
 //! through [`Redactor`]. A source that fails or hangs is noted and skipped, because a bundle
@@ -33,14 +34,16 @@ use tokio::process::Command;
 
 const CONFIG_DIR: &str = "/etc/ogee";
 const MAPPINGS_DIR: &str = "/run/ogee/nbd";
-/// A command takes 15 s to give up on the MDS. `df` on a hung disk never does.
+/// The timeout for each collected command. An `ogee` command gives up on the MDS after 15 s, but
+/// `df` on a hung disk never returns.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const COMMANDS_AT_ONCE: usize = 4;
 /// The newest part of each log file, and of the journal.
 const LOG_BYTES_MAX: u64 = 16 << 20;
 const JOURNAL_LINES_MAX: u32 = 200_000;
 
-/// The file, and the arguments of `ogee`. None of them prints the labels of volumes.
+/// Each file in the bundle, with the arguments of the `ogee` command that produces it. None of the
+/// commands prints the labels of volumes.
 const OF_CLUSTER: &[(&str, &str)] = &[
     ("cluster/status.json", "status --json"),
     ("cluster/events.txt", "events --limit 10000"),
@@ -64,7 +67,8 @@ const OF_CLUSTER: &[(&str, &str)] = &[
     ("cluster/tasks.txt", "task ls"),
 ];
 
-/// The file, and the command. None of them prints the arguments or the environment of a process.
+/// Each file in the bundle, with the command that produces it. None of the commands prints the
+/// arguments or the environment of a process.
 const OF_HOST: &[(&str, &str)] = &[
     ("host/kernel.txt", "uname -a"),
     ("host/system.txt", "cat /etc/os-release /proc/uptime /proc/loadavg /proc/meminfo"),
@@ -159,7 +163,8 @@ impl Bundle {
         self.gaps.insert(file.to_owned(), self.redactor.line(why));
     }
 
-    /// A command may fail and still print much of use. journalctl succeeds without access.
+    /// Adds a command's output even if it has failed, because it may still be useful. Its standard
+    /// error is always examined, because journalctl succeeds even without access to the journal.
     fn add_output(&mut self, file: &str, output: io::Result<Output>) {
         let output = match output {
             Ok(output) => output,
@@ -237,11 +242,12 @@ impl Bundle {
         }
     }
 
-    /// Parsing drops the comments, where people keep old passwords.
+    /// Adds the configuration files. They are parsed and written out again, which drops the
+    /// comments, where people keep old passwords.
     fn add_configs(&mut self, folder: &str, dir: &Path) {
         for (name, path) in files_in(dir, ".toml") {
             let parsed = end_of(&path).and_then(|text| {
-                // The parser's message would quote the file.
+                // Replace the parser's message, because it would quote the file.
                 let table = text.parse().map_err(|_| io::Error::other("not valid TOML"))?;
                 Ok(redact::settings(table).to_string())
             });
@@ -265,7 +271,8 @@ impl Bundle {
     }
 }
 
-/// Knows the secrets in the configuration, in the files that it names, and in our environment.
+/// Builds a redactor that knows the secrets in the configuration, in the files that it names, and
+/// in our environment.
 fn redactor_of_host(config: &Path) -> Redactor {
     let mut redactor = Redactor::default();
     let folders = ["", "chunkserver", "nbd"].map(|folder| config.join(folder));
@@ -304,7 +311,8 @@ fn files_in(dir: &Path, ending: &str) -> Vec<(String, PathBuf)> {
     named.filter(|(name, path)| name.ends_with(ending) && path.is_file()).collect()
 }
 
-/// The last whole lines of a file. Half a line could be a secret without the word that marks it.
+/// The last complete lines of a file. A partial line is dropped, because it could hold a secret
+/// without the word that identifies it as one.
 fn end_of(path: &Path) -> io::Result<String> {
     let mut file = File::open(path)?;
     let start = file.metadata()?.len().saturating_sub(LOG_BYTES_MAX);

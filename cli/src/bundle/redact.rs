@@ -1,7 +1,7 @@
-//! Takes secrets out of the files of a support bundle. No IO.
+//! Removes secrets from the files of a support bundle. No IO.
 //!
-//! Ogee logs no secret on purpose. This catches those that people put into the wrong place, and
-//! that an error then quotes. In doubt it removes too much.
+//! Ogee never logs a secret on purpose. This catches secrets that people have put in the wrong
+//! place, and that an error message then quotes. In case of doubt it removes too much.
 
 use crate::output::printable;
 use serde_json::Value;
@@ -9,9 +9,9 @@ use std::path::Path;
 
 const REMOVED: &str = "[removed]";
 const KEY_COMMAND_FAILED: &str = "the key command failed ";
-/// A shorter value is no secret, and replacing it would ruin other text.
+/// A shorter value is not treated as a secret, because replacing it would mangle other text.
 const SECRET_CHARS_MIN: usize = 8;
-/// A word of this length is taken for a key. A cluster's id has 32 characters.
+/// A word of at least this length is treated as a key. A cluster id, with 32 characters, is kept.
 const KEY_CHARS_MIN: usize = 40;
 /// The settings whose text is kept. Numbers always are.
 const PLAIN_SETTINGS: [&str; 17] = [
@@ -61,7 +61,7 @@ impl Redactor {
         }
     }
 
-    /// JSON stays valid.
+    /// Redacts a file. A JSON file remains valid JSON.
     pub(super) fn file(&self, name: &str, text: &str) -> String {
         if name.ends_with(".json")
             && let Ok(mut value) = serde_json::from_str(text)
@@ -69,7 +69,8 @@ impl Redactor {
             self.json(&mut value);
             return format!("{value:#}\n");
         }
-        // The last line of a PEM key may be too short to look like one. The journal comes reversed.
+        // Remove the lines on both sides of the end marker of a PEM key. The key's last line may be
+        // too short to be recognized, and the journal is in reverse order.
         let lines: Vec<_> = text.lines().collect();
         let ends_key = |line: &&str| line.contains("-----END") && line.contains("KEY-----");
         let redacted = |at: usize| {
@@ -146,7 +147,8 @@ fn names_a_secret(name: &str) -> bool {
     endings.iter().any(|ending| name.ends_with(ending))
 }
 
-/// Where a value begins that the word before it marks as a secret. Nobody knows where it ends.
+/// The position at which a value begins that the preceding word marks as a secret. Its end cannot
+/// be known, so the caller removes the rest of the line.
 fn start_of_secret(line: &str) -> Option<usize> {
     let ends_word = |c: char| !c.is_ascii_alphanumeric() && !"_-".contains(c);
     let mut next = 0;
@@ -154,10 +156,10 @@ fn start_of_secret(line: &str) -> Option<usize> {
         let word = piece.trim_end_matches(ends_word);
         let rest = line[next + word.len()..].trim_start_matches(['"', '\'', '\\', ' ']);
         next += piece.len();
-        // "wrong key: give another" is prose.
+        // A message such as "wrong key: give another" is prose, and not a setting.
         let is_prose = ["key:", "token:"].contains(&piece) && !rest.contains('"');
         let has_value = (rest.starts_with(['=', ':']) && !is_prose) || word.starts_with("--");
-        // A host may be called ogee1.example.org.
+        // Check the length too, because a host name such as ogee1.example.org begins like a token.
         let is_invitation = ["ogee1.", "ogeepeer1."].contains(&piece)
             && line[next..].split(ends_word).next().is_some_and(|w| w.len() >= KEY_CHARS_MIN);
         if (has_value && names_a_secret(word)) || piece == "Bearer " || is_invitation {
@@ -177,7 +179,8 @@ fn without_login(word: &str) -> String {
     }
 }
 
-/// Long hexadecimal or base64. A long path has short parts, and hardly any capitals.
+/// Whether a word looks like long hexadecimal or base64. A long path does not, because it has short
+/// components and hardly any capitals.
 fn is_like_a_key(word: &str) -> bool {
     word.len() >= KEY_CHARS_MIN
         && (word.split('/').any(|part| part.len() >= KEY_CHARS_MIN)

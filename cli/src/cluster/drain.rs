@@ -1,5 +1,5 @@
-//! `drain`, `undrain` and `rm` of `ogee disk` and `ogee host`.
-//! Each looks at all its chunkservers before it changes one.
+//! `drain`, `undrain` and `rm` of `ogee disk` and `ogee host`. Each command checks all its
+//! chunkservers before it changes any.
 
 use super::disks::with_whole_drives;
 use super::hosts::{Targets, only};
@@ -56,7 +56,8 @@ pub(crate) async fn remove(context: &Context, targets: Targets) -> Result<()> {
     let known = chunkservers(&mds).await?;
     selection.ids = Vec::from_iter(with_whole_drives(&selection.ids, &known));
     let find = |id: u32| known.iter().find(|c| c.id == id);
-    // The MDS judges them one by one, so begin with those that it may refuse.
+    // The MDS checks each removal separately, so begin with the chunkservers that it is likely to
+    // refuse. A refusal then changes nothing.
     let mut ids = Vec::from_iter(selection.chunkservers());
     ids.sort_by_key(|id| find(*id).map(|c| (c.out.is_some() && c.copysets == 0, c.silent_ms)));
     let mut lines = vec![];

@@ -89,7 +89,7 @@ impl Targets {
         Self { targets: ids.iter().map(ToString::to_string).collect(), host: vec![] }
     }
 
-    /// `of_name` is [`named`] or [`only`].
+    /// Resolves the targets. `of_name` looks a host up, and is [`named`] or [`only`].
     pub(super) async fn select<T: IntoIterator<Item = StorageHost>>(
         self,
         mds: &MdsClient,

@@ -1,4 +1,4 @@
-//! `ogee host maintenance`: prepares a host for a stop, and takes it back.
+//! `ogee host maintenance`: prepares a host for being stopped, and returns it to service.
 
 use super::hosts::{self, time_left};
 use super::ok_to_stop::SkippedChecks;
@@ -13,8 +13,8 @@ use ogee_proto::mds as m;
 use ogee_reports::hosts::HostView;
 use std::time::Duration;
 
-/// If no leader has left for so long, the rest have nowhere to go. The MDS repeats a failed
-/// transfer after 20 s.
+/// If no leader has moved for this long, the remaining ones have nowhere to go. The MDS retries a
+/// failed transfer after 20 s.
 const TIME_LIMIT: Duration = Duration::from_secs(45);
 
 pub(crate) const EXAMPLES: &str = "\
@@ -52,7 +52,8 @@ pub(crate) enum MaintenanceCommand {
     },
 }
 
-/// Needs a unit: some would mean hours by a bare number, and others seconds.
+/// Parses a duration, which must have a unit, because a bare number would mean hours to some users
+/// and seconds to others.
 fn seconds(text: &str) -> Result<u64, &'static str> {
     humantime::parse_duration(text)
         .map(|time| time.as_secs())
@@ -138,8 +139,8 @@ async fn start(
     )
 }
 
-/// Waits until the leaders have left, and checks again that the host may stop. A new MDS leader
-/// cannot say yes at once.
+/// Waits until the leaders have left the host, and checks again that it may stop. The check is
+/// repeated, because a new MDS leader needs time before it can agree.
 async fn wait_until_idle(
     context: &Context,
     mds: &MdsClient,

@@ -87,7 +87,8 @@ pub(super) async fn run(context: &Context, args: OkToStopArgs) -> Result<()> {
     let mut shown = vec![];
     view.warnings = loop {
         let reply = match mds.check_stop(request.clone()).await {
-            // The daemon that was restarted before this one may have been the MDS leader.
+            // Retry, because the daemon that was restarted just before may have been the MDS
+            // leader.
             Err(error) if error.kind.passes() && may_wait() => {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 continue;

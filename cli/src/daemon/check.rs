@@ -74,7 +74,8 @@ fn inspect(context: &Context, args: &CheckArgs, folder: &Path) -> Result<CheckVi
             bar.get_or_insert_with(new).reach(done * BLOCK_BYTES);
         })
     };
-    // A rebuild would free the blocks of unreadable rows, which may be the last copy of their data.
+    // Do not rebuild the bitmap if the index is damaged. That would free the blocks of unreadable
+    // rows, which may be the last copy of their data.
     let bitmap_rebuilt = args.rebuild_bitmap && !check(&store, false)?.index_is_damaged();
     if bitmap_rebuilt {
         store.rebuild_bitmap()?;

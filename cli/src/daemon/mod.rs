@@ -96,7 +96,7 @@ pub(crate) fn run(context: &Context, command: DaemonCommand) -> Result<()> {
         DaemonCommand::VhostBlk(args) => context.as_client(host::single::run(context, &args)),
         DaemonCommand::Nbd(args) => context.as_client(nbd::serve(context, args)),
         DaemonCommand::Csi(command) => context.as_client(csi::run(context, command)),
-        // The rest must not wait for the cluster, not even to renew a certificate.
+        // The remaining commands must not wait for the cluster, not even to renew a certificate.
         DaemonCommand::LibvirtHook(args) => locally(host::hook::run(context, &args)),
         DaemonCommand::RecordBoot(args) => locally(host::hook::boot_record::run(context, &args)),
         DaemonCommand::StartLater(args) => locally(host::hook::autostart::start_later(&args)),

@@ -287,7 +287,8 @@ async fn gather(
         let bar =
             progress.get_or_insert_with(|| Progress::items("chunkservers", all, context.out.json));
         bar.reach(all - silent.len() as u64);
-        // Nobody reports any more if another operator has finished the recovery.
+        // Stop waiting if the metadata is no longer outdated, because another operator has finished
+        // the recovery.
         if !state.outdated || (silent.is_empty() && state.members.iter().any(|c| c.reported)) {
             bar.finish();
             return Ok(state);

@@ -1,6 +1,7 @@
 //! `ogee mirror promote`, `demote`, `resync`, `sync`, `verify`, `rehearse` and `stop`.
 //!
-//! The MDS stores no wish for a promotion. So a command that ends while it waits changes nothing.
+//! The MDS does not store a pending promotion, so a command that is interrupted while it waits
+//! changes nothing.
 
 use super::Conditions;
 use crate::output::{Progress, counted, date, joined, or_dash, span, table};
@@ -14,7 +15,7 @@ use ogee_common::size::ByteLen;
 use ogee_sdk::{MirrorAction, MirrorChange, MirrorOptions, MirrorRole, MirrorState};
 use std::time::Duration;
 
-/// A shorter wait needs no explanation.
+/// After waiting this long, a command says what it is waiting for.
 const EXPLAIN_AFTER: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Args)]
@@ -97,7 +98,8 @@ fn is_missed(action: MirrorAction, change: &MirrorChange) -> bool {
     change.skipped.is_some() && is_needed(action, change.mirror.role, change.mirror.state)
 }
 
-/// Whether the command has failed if it skips such a volume. A script would start its guest next.
+/// Whether skipping a volume in this state makes the command fail. For example, a script would
+/// start the volume's guest after a promotion that seemed to succeed.
 fn is_needed(action: MirrorAction, role: MirrorRole, state: MirrorState) -> bool {
     match action {
         _ if state == MirrorState::Ended => false,
@@ -126,7 +128,7 @@ async fn wait(
             return Err(fail::unavailable(format!("timed out waiting for {what}")));
         }
         if explained.0 != what && explained.1.elapsed() >= EXPLAIN_AFTER {
-            // The warning needs the bar's line.
+            // Remove the progress bar, so that the warning can use its line.
             bar = None;
             context.out.warn(&format!("it waits for {what}"));
             explained = (what, clock::now());
@@ -211,7 +213,7 @@ fn rows(action: MirrorAction, done: &[&MirrorChange]) -> String {
     rows.to_string()
 }
 
-/// What a forced promotion lacks of the other site's writes.
+/// Describes which of the other site's writes a forced promotion loses.
 fn loss(done: &[&MirrorChange]) -> String {
     let behind = done.iter().map(|it| &it.mirror).filter(|it| it.role == MirrorRole::Secondary);
     if behind.clone().any(|it| it.lag_ms.is_none()) {

@@ -150,7 +150,7 @@ pub(crate) async fn run(context: &Context, command: PeerCommand) -> Result<()> {
         PeerCommand::Set(SetArgs { name, address, advertise, cancel_token, incoming }) => {
             let changes_pairing = cancel_token || !address.is_empty() || !advertise.is_empty();
             if !incoming.is_empty() {
-                // This goes first, because the user may still decline it.
+                // Apply these settings first, because the user may still decline to confirm them.
                 incoming.apply(&context.client()?, &name).await?;
             } else if !changes_pairing {
                 return Err(fail::usage("name what to change; see: ogee peer set --help"));
@@ -183,7 +183,8 @@ pub(crate) async fn run(context: &Context, command: PeerCommand) -> Result<()> {
     }
 }
 
-/// A refusal undoes the attempt. Silence does not: the other cluster may have taken the new keys.
+/// Completes a pairing. If the peer refuses, the attempt is undone. If it does not answer, the
+/// attempt stays open, because the peer may have accepted the new keys.
 async fn add(mds: &MdsClient, args: AddArgs) -> Result<m::MirrorPeer> {
     let AddArgs { name, mut token, address: addresses, advertise: advertised, timeout } = args;
     if token == "-" {

@@ -9,7 +9,7 @@ use ogee_reports::mirrors::MirrorSummaryView;
 use ogee_sdk::MirrorInfo;
 use std::collections::BTreeMap;
 
-/// Different remarks below the table.
+/// The maximum number of distinct remarks below the table.
 const DETAILS_MAX: usize = 8;
 
 pub(super) async fn run(context: &Context, conditions: &Conditions) -> Result<()> {
@@ -62,7 +62,8 @@ fn sync(mirror: &MirrorInfo) -> String {
     }))
 }
 
-/// One cause often hits all volumes, so each remark appears once.
+/// The remarks below the table. One cause often affects all volumes, so each remark appears only
+/// once.
 fn details(mirrors: &[MirrorInfo]) -> String {
     let mut volumes = BTreeMap::<&str, Vec<&str>>::new();
     for mirror in mirrors.iter().filter(|mirror| !mirror.detail.is_empty()) {

@@ -1,4 +1,4 @@
-//! `ogee volume map`, `unmap` and `ls`: expose volumes as `/dev/nbdN` through the kernel's NBD
+//! `ogee volume map`, `unmap` and `mapped`: expose volumes as `/dev/nbdN` through the kernel's NBD
 //! client. The supervisor and the records of mappings are in [`ogee_host::nbd::map`].
 
 use super::nbdtab::{self, NbdtabEntry, PINS_DEFAULT, TABLE_DEFAULT};
@@ -66,7 +66,8 @@ pub(crate) struct MapArgs {
 }
 
 impl MapArgs {
-    /// The host's table means the same disks by hand as at boot.
+    /// The folder of the disk pins. With the host's default table it is the one that is used at
+    /// boot, so that a name means the same disk when the table is mapped by hand.
     fn pins(&self) -> Option<&Path> {
         let is_as_at_boot = self.all && self.table == Path::new(TABLE_DEFAULT);
         self.pin_dir.as_deref().or_else(|| is_as_at_boot.then(|| Path::new(PINS_DEFAULT)))
@@ -139,7 +140,8 @@ pub(crate) async fn map(context: &Context, args: MapArgs) -> Result<()> {
     let plan = plan(context, &args, NbdtabEntry { volume, options: args.options.clone() });
     let out = context.out;
     if args.foreground {
-        // The supervisor would notice this only after it has taken the volume.
+        // Check the size first, because the supervisor would notice a mismatch only after it had
+        // stolen the volume.
         if plan.options.steal && plan.options.block_size.is_some() && plan.files.record().is_none()
         {
             let volume = context.client()?.volume(plan.volume.to_string()).await?;
@@ -220,11 +222,12 @@ async fn map_one(context: &Context, plan: MappingPlan, pins: Option<&Path>) -> R
         }
         let found = open_for_reading(context, &name).await;
         match found.context(format!("check that {} is this volume", mapped.device.display())) {
-            // It was renamed, and no other volume has the name.
+            // The mapped volume was renamed, and no other volume has taken its name.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             found => check_same(&mapped.device, disk, found?.1.attach_info().disk)?,
         }
-        // It was mapped by hand before it came into the table.
+        // Write the pin now, because the volume may have been mapped by hand before it was added to
+        // the table.
         pin.map(|pin| pin.write(disk)).transpose()?;
     }
     Ok(mapped)

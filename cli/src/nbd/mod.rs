@@ -181,7 +181,8 @@ impl NbdLauncher for NbdServeLauncher<'_> {
     }
 
     fn resized(&self, size_bytes: u64) {
-        // The supervisor may be dead. The next one learns the size from its own server.
+        // Ignore an error, because the supervisor may be dead. Its successor learns the size from
+        // its own server.
         let _ = writeln!(std::io::stdout(), "{size_bytes}");
     }
 }

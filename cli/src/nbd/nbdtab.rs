@@ -16,7 +16,7 @@ use ogee_common::name::VolumeRef;
 use std::path::Path;
 
 pub(crate) const TABLE_DEFAULT: &str = "/etc/ogee/nbdtab";
-/// The pins of that table. The units use the same folder.
+/// The folder of the disk pins for that table. The systemd units use the same folder.
 pub(crate) const PINS_DEFAULT: &str = "/var/lib/ogee-nbd";
 const ENTRIES_MAX: usize = 1024;
 

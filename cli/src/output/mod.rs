@@ -88,7 +88,8 @@ impl Output {
     }
 }
 
-/// Text may quote tenants and remote servers, which must not control the operator's terminal.
+/// Replaces control characters, because text may quote tenants and remote servers, which must not
+/// be able to control the operator's terminal.
 pub(crate) fn printable(text: &str) -> String {
     text.replace(|c: char| c.is_control() && !matches!(c, '\n' | '\t'), " ")
 }

@@ -17,7 +17,8 @@ pub(crate) struct Coverage {
 }
 
 impl Coverage {
-    /// `None` if the MDS does not tell, in which case the change itself will report why.
+    /// The current coverage of a volume. `None` if the MDS fails to answer, in which case the
+    /// change itself will report the error.
     pub(crate) async fn of(context: &Context, path: &str) -> Option<Self> {
         let mds = context.mds().ok()?;
         let request = m::ListProtectionRequest { path: path.to_owned(), ..Default::default() };

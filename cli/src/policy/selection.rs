@@ -1,7 +1,7 @@
 //! The options that select volumes for a policy.
 //!
-//! Invariant: an option changes only what it names. Removing a condition never turns a policy into
-//! one for all volumes, because it might then hand them all to its peer.
+//! Invariant: an option changes only what it names. Removing the last condition never makes a
+//! policy select all volumes, because it might then mirror them all to its peer.
 
 use crate::connect::Mds;
 use crate::{Result, names};
@@ -132,7 +132,8 @@ impl VolumeChoice {
 }
 
 impl Removals {
-    /// Fails for something that the filter does not have, which is most often a typing error.
+    /// Removes conditions from a filter. Fails for a condition that the filter does not have, which
+    /// is usually a typing error.
     fn apply(&self, filter: &mut VolumeFilter) -> Result<()> {
         let missing = |what| Err(fail::usage(format!("the policy has no {what} to remove")));
         for folder in self.remove_folder.iter().map(|folder| folder.trim_end_matches('/')) {
@@ -155,7 +156,8 @@ fn has_conditions(filter: &VolumeFilter) -> bool {
     !(filter.folders.is_empty() && filter.labels.is_empty() && filter.tenant.is_empty())
 }
 
-/// A second value for a key must not silently replace the first.
+/// Collects labels, and fails for a repeated key, so that a second value does not silently replace
+/// the first.
 fn unique(pairs: &[(String, String)]) -> Result<ogee_sdk::Labels> {
     let mut labels = ogee_sdk::Labels::new();
     for (key, value) in pairs {

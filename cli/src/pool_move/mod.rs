@@ -51,7 +51,7 @@ pub(crate) struct MoveArgs {
     cancel: bool,
 }
 
-/// What a user may not expect of this move.
+/// Warnings about effects of this move that the user may not expect.
 fn notices(path: &VolumePath, plan: &m::PoolMovePlan) -> Vec<String> {
     let m::PoolMovePlan { from_pool, to_pool, parent_name: parent, .. } = plan;
     let mut lines = vec![];
@@ -133,7 +133,8 @@ pub(crate) async fn run(context: &Context, args: MoveArgs) -> Result<()> {
                 volume.moving_to
             )));
         }
-        // The estimate lacks the latest writes, which may be all.
+        // Count the data now, because the MDS's estimate lacks the latest writes, which may be all
+        // of a new volume's data.
         let count = Box::pin(volume_space::count(context, path));
         if let Ok(Ok(now)) = timeout(COUNT_TIME_MAX, count).await {
             let at_least = if plan.stays_clone { now.own_bytes } else { now.data_bytes };
@@ -145,7 +146,7 @@ pub(crate) async fn run(context: &Context, args: MoveArgs) -> Result<()> {
         return show_plan(context, path, &plan);
     }
     let task = match mds.start_pool_move(request).await {
-        // Its move has just ended.
+        // The volume's move has just finished.
         Err(error) if error.kind == MdsErrorKind::AlreadyExists => return already_there(),
         started => started.context(action())?,
     };

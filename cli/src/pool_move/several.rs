@@ -89,7 +89,8 @@ pub(crate) async fn drain(context: &Context, args: DrainArgs) -> Result<()> {
     Ok(())
 }
 
-/// Deleted volumes cannot move, and new volumes may have been created in the pool meanwhile.
+/// Warns of the volumes that are still in a drained pool: deleted volumes cannot be moved, and new
+/// ones may have been created there meanwhile.
 async fn warn_of_remains(context: &Context, mds: &MdsClient, pool: &str) -> Result<()> {
     let mut remains = crate::adopt::all_volumes(mds).await?;
     remains.retain(|volume| volume.pool_name == pool);

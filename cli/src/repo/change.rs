@@ -66,7 +66,7 @@ pub(super) async fn add(context: &Context, mds: &Mds, args: AddArgs) -> Result<(
     }
     let from = settings.from.as_deref().map(|path| recovery_file::read(path, name)).transpose()?;
     let mut location = from.clone().unwrap_or_else(|| RepoLocation {
-        // The daemons do not have this command's environment.
+        // Store the region, because the daemons do not have this command's environment.
         region: std::env::var("AWS_REGION").ok().filter(|region| !region.is_empty()),
         ..RepoLocation::default()
     });
@@ -111,7 +111,8 @@ pub(super) async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(
     let old = listed.spec.unwrap_or_default();
     let before = match &settings.from {
         Some(path) => recovery_file::read(path, name)?,
-        // The MDS compares the ids, and has the better message for a different repository.
+        // Leave out the id here. The MDS compares the ids too, and has a better message for a
+        // different repository.
         None => RepoLocation { id: None, ..stored_location(mds, name).await? },
     };
     let was_host_local = !old.key_file.is_empty() || !old.credentials_file.is_empty();
@@ -148,7 +149,8 @@ pub(super) async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(
     report(context, mds, name, settings.save.as_deref(), None).await
 }
 
-/// The MDS would refuse others only after this command has created the repository.
+/// Checks the role first, because the MDS would refuse a non-admin only after this command had
+/// created the repository.
 fn require_admin(context: &Context) -> Result<()> {
     match context.cluster()?.principal().filter(|who| who.role != Role::Admin) {
         None => Ok(()),
@@ -162,7 +164,8 @@ const fn is_encrypted(location: &RepoLocation) -> bool {
     location.key.is_some() || location.key_file.is_some()
 }
 
-/// Fails without `--save`, unless a restore needs no secret, or the operator has `saved` already.
+/// Requires `--save`, unless a restore needs no secret, or the operator has already saved the same
+/// secrets (`saved`).
 fn require_saving(
     name: &str,
     settings: &Settings,

@@ -89,7 +89,8 @@ pub(crate) async fn run(context: &Context, command: RepoCommand) -> Result<()> {
             let mut view = RepoView::from(find(mds, &name).await?);
             if let Some(path) = save {
                 let location = stored_location(mds, &name).await?;
-                // This host's own key file may be wrong, and the recovery file would be useless.
+                // Test this host's own key files first. If they were wrong, the recovery file would
+                // be useless.
                 if location.key_file.is_some() || location.credentials.is_some() {
                     let opened = location.open().await.map_err(repo_failed);
                     opened.context(format!("check this host's keys for repository {name}"))?;

@@ -55,7 +55,7 @@ pub(super) fn check_writable(path: &Path, name: &str, location: &RepoLocation) -
 fn store(path: &Path, text: &str, replaces: bool) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let folder = path.parent().unwrap_or(&path);
-    // Its mode is 600.
+    // A temporary file is created with mode 600.
     let mut file = tempfile::NamedTempFile::new_in(folder)?;
     file.write_all(text.as_bytes())?;
     file.as_file().sync_all()?;

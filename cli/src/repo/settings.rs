@@ -53,8 +53,9 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Changes what the options name. Unless `is_host_local`, the result holds the secrets
-    /// themselves. With `needs_credentials`, it gets the default ones if no option names others.
+    /// Applies the given options to `location`. Unless `is_host_local`, the result holds the
+    /// secrets themselves and not the names of their files. With `needs_credentials`, it gets the
+    /// default credentials if no option names others.
     pub(super) async fn apply(
         &self,
         mut location: RepoLocation,

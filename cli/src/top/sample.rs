@@ -16,8 +16,8 @@ use ogee_sdk::{Client, ListOptions, VolumeInfo};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A list of all volumes is kept for this many times as long as it took. So `top` stays cheap for
-/// the MDS of a large cluster. Loads are always fresh.
+/// The list of all volumes is cached for this many times as long as fetching it took, so that `top`
+/// stays cheap for the MDS of a large cluster. Loads are never cached.
 const LIST_REST: u32 = 20;
 const LIST_AGE_MAX: Duration = Duration::from_mins(2);
 const PROBLEMS_SHOWN: usize = 2;

@@ -39,7 +39,8 @@ fn turn<T: ValueEnum + Copy + PartialEq>(value: T, by: isize) -> T {
     all[(at + all.len()).saturating_add_signed(by) % all.len()]
 }
 
-/// Clients choose their own descriptions, which must not move the cursor.
+/// Replaces control characters, because clients choose their own descriptions, which must not be
+/// able to move the cursor.
 fn plain(text: &str) -> Line<'static> {
     text.replace(char::is_control, " ").into()
 }
@@ -71,7 +72,7 @@ impl Screen {
         rows
     }
 
-    /// Breaks if the key ends the program.
+    /// Handles a key. Returns `Break` if it ends the program.
     pub(super) fn press(&mut self, key: KeyEvent) -> ControlFlow<()> {
         // All keys but those that scroll go back to the first row.
         let row = std::mem::take(&mut self.first_row);

@@ -5,7 +5,8 @@
 
 use std::ops::RangeInclusive;
 
-/// No useful duration is longer, and the parser of humantime 2.4.0 can panic.
+/// The maximum length of the text. No useful duration is longer, and the parser of humantime 2.4.0
+/// can panic on long input.
 const TEXT_BYTES_MAX: usize = 24;
 
 /// Why the value of an option is not a usable duration.
@@ -65,7 +66,8 @@ impl Unit {
             return Err(Problem::Syntax);
         }
         let duration = humantime::parse_duration(text).map_err(|_| Problem::Syntax)?;
-        // humantime reads `5M` as five months. Such a slip must not stop somebody's backups.
+        // humantime reads `5M` as five months. Refuse it, because a user who meant minutes would
+        // get no backups.
         if text.contains('M') {
             return Err(Problem::CapitalM);
         }

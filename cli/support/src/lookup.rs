@@ -53,7 +53,7 @@ pub async fn find_snapshot(
     Ok(snapshots(cluster.mds(), volume).await?.into_iter().find(|found| found.name == name))
 }
 
-/// The moment that a snapshot shows.
+/// The position of a snapshot in its layer's history.
 #[must_use]
 pub fn position_of(snapshot: &m::Snapshot) -> SnapshotPosition {
     SnapshotPosition { layer: LayerId(snapshot.layer), seq: VolumeSeq(snapshot.seq) }

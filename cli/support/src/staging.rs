@@ -123,8 +123,8 @@ pub async fn delete_on_error<T>(
         return step;
     }
     let advice = format!("if the staging volume is left, delete it: ogee volume rm {path} --force");
-    // The last step may have succeeded although its answer was lost. So the deletion goes by the
-    // temporary name, and only while that is still this volume's.
+    // The final rename may have succeeded although its reply was lost. So delete by the temporary
+    // name, and only if this volume still has that name.
     match stat(cluster.mds(), &path.id).await {
         Ok(found) if found.path == path.name => {}
         Ok(found) => {
@@ -137,7 +137,7 @@ pub async fn delete_on_error<T>(
     // An interrupted copy may still have the volume attached.
     let request = m::DeleteVolumeRequest { path: path.to_string() };
     let Err(error) = cluster.mds().take_and_delete_volume(request).await else { return step };
-    // An operator may not delete permanently.
+    // An operator may not delete a volume permanently, so move it to the trash instead.
     let request = m::TrashVolumeRequest { path: path.to_string(), take: true };
     if error.kind == ogee_proto::MdsErrorKind::Denied
         && cluster.mds().trash_volume(request).await.is_ok()

@@ -78,7 +78,7 @@ impl Sink for StreamSink {
     }
 }
 
-/// Syncs a regular file or a block device. Their write errors show only then.
+/// Syncs a regular file or a block device, because their write errors are reported only then.
 pub(super) fn sync_if_stored(file: &File) -> io::Result<()> {
     let kind = file.metadata()?.file_type();
     if kind.is_file() || kind.is_block_device() { file.sync_all() } else { Ok(()) }

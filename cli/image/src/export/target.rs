@@ -69,7 +69,7 @@ impl Target {
         if file.metadata().is_ok_and(|meta| meta.file_type().is_block_device())
             && let Ok(device) = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))
         {
-            // The shell has opened it without asking whether it is in use.
+            // The shell has opened the device without checking whether it is in use, so check now.
             open_device(&device, 0)?;
         }
         Ok(Self::Stream(file))

@@ -1,8 +1,8 @@
-//! Finds data that an image's tables place beyond the end of its files.
+//! Detects a truncated image, whose tables place data beyond the end of its files.
 //!
 //! QEMU reads zeros there and reports no error (`findings/qemu-img-truncated-image.sh`), so we
 //! compare `qemu-img map` with the lengths of the files. The map has no file offsets for compressed
-//! clusters and for VHDX, but QEMU notices itself when those are cut short.
+//! clusters and for VHDX, but QEMU itself notices when those are truncated.
 
 use crate::Result;
 use ogee_cli_support::fail::OrError;

@@ -105,8 +105,9 @@ fn is_taken(file: &File, own: &[libc::off_t], foreign: &[libc::off_t]) -> bool {
     is_locked(file, foreign) || others.any(|other| is_locked(&other, foreign))
 }
 
-/// Other nodes of a block device, of its partitions and of its disk. Each node has its own locks.
-/// libvirt gives every VM a private `/dev`, whose nodes we reach through the VM's open files.
+/// The other device nodes of a block device, of its partitions and of its whole disk. They must be
+/// checked too, because each node has its own locks. libvirt gives every VM a private `/dev`, whose
+/// nodes we reach through the VM's open files.
 fn other_nodes(file: &File) -> Vec<PathBuf> {
     let is_device = |meta: &Metadata| meta.file_type().is_block_device();
     let Some(own) = file.metadata().ok().filter(is_device) else { return vec![] };
@@ -130,7 +131,7 @@ fn sysfs_folder(device: &Metadata) -> Option<PathBuf> {
     std::fs::canonicalize(format!("/sys/dev/block/{}:{}", major(number), minor(number))).ok()
 }
 
-/// What we may see of a folder.
+/// The entries of a folder, or none if it cannot be read.
 fn entries(folder: PathBuf) -> impl Iterator<Item = PathBuf> {
     std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path())
 }

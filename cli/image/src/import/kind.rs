@@ -102,7 +102,8 @@ const DMG_TRAILER: &[u8] = b"koly\0\0\0\x04\0\0\x02\0";
 const SIGNATURES: &[(usize, &[u8], FileKind)] = &[
     (0, b"QFI\xfb", FileKind::Qcow2),
     (0, b"KDMV", FileKind::Foreign(Driver::Vmdk)),
-    // Only the descriptor names the parent, so qemu-img would read zeros in its place.
+    // An ESXi delta disk. Only its separate descriptor names the parent, so qemu-img would read
+    // zeros in place of the parent's data.
     (0, b"COWD", FileKind::NoDisk(ESXI_DELTA)),
     (0, b"\xbe\xba\xfe\xca\0\0\0\0", FileKind::NoDisk(ESXI_DELTA)),
     (0, b"# Disk Descriptor", FileKind::NoDisk(DESCRIPTOR)),
@@ -256,7 +257,7 @@ fn ext_bytes(head: &[u8]) -> Option<u64> {
     const INCOMPAT_64BIT: u64 = 0x80;
     let superblock = head.get(1024..).filter(|s| field(s, 0x38) == Some([0x53, 0xef]))?;
     let number = |at| field(superblock, at).map(u32::from_le_bytes).map(u64::from);
-    // Two magic bytes may be chance. Real blocks have at most 64 KiB.
+    // The two magic bytes may match by chance, so also require a real block size of at most 64 KiB.
     let block_bytes = 1024 << number(0x18).filter(|shift| *shift <= 6)?;
     let high = if number(0x60)? & INCOMPAT_64BIT == 0 { 0 } else { number(0x150)? };
     ((high << 32) | number(0x04)?).checked_mul(block_bytes)

@@ -122,7 +122,8 @@ impl OpenedImage {
         }
         let algorithm = checksum.as_ref().map_or(Algorithm::Sha256, Checksum::algorithm);
         let needs_length = checksum.is_none();
-        // A checksum protects the file wherever it comes from.
+        // Refuse a redirect to plain HTTP only if there is no checksum, which protects the file
+        // wherever it comes from.
         let stays_secure = needs_length && address.starts_with("https:");
         let public_only = wanted.public_only;
         let asked = blocking(READING, move || {
@@ -370,7 +371,8 @@ async fn foreign(
     (driver, head, tail): (Driver, &[u8], &[u8]),
     allowed: SafetyOverrides,
 ) -> Result<Disk> {
-    // The file's name ends in .vmdk, so people try --format vmdk.
+    // Check this even with an explicit format, because the file's name ends in .vmdk, so people try
+    // --format vmdk.
     if recognise(head, tail) == FileKind::NoDisk(ESXI_DELTA) {
         return Err(fail::usage(format!("{} {ESXI_DELTA}", path.display())));
     }
@@ -401,7 +403,8 @@ fn is_vhd_difference(footer: &[u8]) -> bool {
     footer.get(60..64) == Some(&[0, 0, 0, 4])
 }
 
-/// `--format raw` takes anything, so this mentions it only for what can be a disk.
+/// The error for a file of unknown type. `--format raw` accepts anything, so it is suggested only
+/// if the file's size is a whole number of sectors.
 fn unknown(file: &File, path: &Path) -> CliError {
     let advice = if raw_size(file, path).is_ok_and(|size| size.is_multiple_of(512)) {
         "it may be an archive or a backup, so ask file(1); only if you know that it is a \

@@ -1,7 +1,8 @@
-//! Keeps a download away from this host and its networks, when somebody else has chosen the URL.
+//! Prevents a download from reaching this host and its networks (server-side request forgery), for
+//! URLs that an untrusted user has chosen.
 //!
-//! The check is part of the name resolution, so it applies to the very addresses that are then
-//! connected to, also after a redirect and when a download resumes.
+//! The check is part of name resolution, so it applies to the exact addresses that are then
+//! connected to, including after a redirect and when a download resumes.
 
 use ipnet::IpNet;
 use nix::ifaddrs::getifaddrs;
@@ -40,7 +41,8 @@ impl Resolver for PublicOnly {
     }
 }
 
-/// A site may use public addresses internally.
+/// The networks of this host's interfaces, which are blocked too, because a site may use public
+/// addresses internally.
 fn own_networks() -> io::Result<Vec<IpNet>> {
     let ip_of = |addr: SockaddrStorage| {
         let v4 = addr.as_sockaddr_in().map(|it| IpAddr::from(it.ip()));

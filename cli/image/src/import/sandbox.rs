@@ -27,7 +27,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use tokio::process::Command;
 
-/// In bytes. A header can make `qemu-img` allocate gigabytes.
+/// Resource limits, in bytes. A crafted header can make `qemu-img` allocate gigabytes.
 const LIMITS: [(Resource, u64); 3] =
     [(Resource::As, 2 << 30), (Resource::Fsize, 64 << 20), (Resource::Core, 0)];
 
@@ -192,7 +192,8 @@ impl Sandbox<'_> {
 
     /// The Landlock rules; `None` if the kernel has no Landlock.
     fn ruleset(&self) -> Result<Option<OwnedFd>, RulesetError> {
-        // The call filter covers what later versions of Landlock add.
+        // The first version of Landlock is enough, because the seccomp filter covers what later
+        // versions add.
         let abi = ABI::V1;
         let mut written = vec![Path::new("/dev/null")];
         if let SandboxOutput::File(path) = self.output {
@@ -220,7 +221,8 @@ fn call_filter() -> std::result::Result<BpfProgram, BackendError> {
     };
     let mut rules: BTreeMap<i64, Vec<SeccompRule>> =
         FREE_CALLS.iter().chain(LEGACY_CALLS).map(|call| (*call, vec![])).collect();
-    // Landlock's first version checks neither truncation nor the fourth access mode.
+    // The first version of Landlock checks neither truncation nor the access mode 3, so allow only
+    // the three normal modes, without `O_TRUNC`.
     let open_as = |mode: i32| argument(2, MaskedEq(wide(libc::O_ACCMODE | libc::O_TRUNC)), mode);
     let only_threads = argument(0, MaskedEq(wide(libc::CLONE_THREAD)), libc::CLONE_THREAD)?;
     for (call, conditions) in [
@@ -228,9 +230,9 @@ fn call_filter() -> std::result::Result<BpfProgram, BackendError> {
         (libc::SYS_openat, vec![open_as(libc::O_WRONLY)?]),
         (libc::SYS_openat, vec![open_as(libc::O_RDWR)?]),
         (libc::SYS_clone, vec![only_threads]),
-        // The owner of a descriptor gets signals.
+        // Forbid setting the owner of a descriptor, which would send signals to another process.
         (libc::SYS_fcntl, vec![argument(1, Ne, F_SETOWN)?, argument(1, Ne, F_SETOWN_EX)?]),
-        // Only its own limits.
+        // Allow it to access only its own resource limits.
         (libc::SYS_prlimit64, vec![argument(0, Eq, 0)?]),
     ] {
         rules.entry(call).or_default().push(SeccompRule::new(conditions)?);
@@ -260,8 +262,8 @@ fn restrict(ruleset: &OwnedFd, inherited: &[RawFd]) -> io::Result<()> {
     check(unsafe { libc::syscall(libc::SYS_landlock_restrict_self, ruleset.as_raw_fd(), 0) })
 }
 
-/// Root keeps only the right to read files of other users, because the image may be one. Landlock
-/// still decides which files. See capset(2).
+/// Drops all capabilities except the right to read other users' files, because the image may belong
+/// to another user. Landlock still decides which files can be opened. See capset(2).
 fn drop_capabilities() -> io::Result<()> {
     const VERSION_3: u32 = 0x2008_0522;
     const DAC_READ_SEARCH: u32 = 1 << 2;

@@ -23,8 +23,9 @@ use std::path::PathBuf;
 const LAYERS_MAX: u32 = 4;
 /// Memory for unpacking; `xz -9` needs 65 MiB.
 const XZ_MEMORY_BYTES: u64 = 512 << 20;
-/// Bytes between two files of a tar. The tar crate keeps long names, PAX records and sparse maps in
-/// memory, whatever their size. This is enough for a sparse file with 600,000 extents.
+/// The maximum size of the headers between two files of a tar. The tar crate keeps long names, PAX
+/// records and sparse maps in memory, whatever their size. This is enough for a sparse file with
+/// 600,000 extents.
 const TAR_HEADER_BYTES_MAX: usize = 16 << 20;
 const PIECE_BYTES: usize = 1 << 20;
 /// Granularity of hole detection.
@@ -181,7 +182,8 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File> {
         }
         let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
         if name.starts_with("Ref:") {
-            // Each piece is a file, and the first one looks like a disk.
+            // An XVA stores each piece of a disk as a separate file, and the first piece would be
+            // mistaken for a whole disk.
             let text = "it is a Xen export (XVA); export the disk alone: \
                 xe vdi-export uuid=UUID filename=NEW.vhd format=vhd";
             return Err(fail::usage(text));
@@ -218,7 +220,8 @@ fn only_disk(input: &mut dyn Read, layers: u32) -> Result<File> {
         let disk = layer(&mut Cursor::new(&head).chain(&mut entry), layers);
         found = Some((name.clone(), disk.context(format!("{name:?}"))?));
     }
-    // A decoder verifies its checksum only at its own end, which lies behind the end of the tar.
+    // Read the rest of the input, because a decompressor verifies its checksum only at the end of
+    // its stream, which is after the end of the tar.
     io::copy(archive.into_inner().input, &mut io::sink()).map_err(not_read)?;
     let none = || fail::usage(format!("it contains no recognised disk image; {PIPE}"));
     found.map(|(_, file)| file).ok_or_else(none)

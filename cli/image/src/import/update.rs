@@ -76,7 +76,8 @@ impl<D: BlockDevice> UpdatedDevice<D> {
                 self.device.write(at, data.slice(run))
             }
         });
-        // No write may still be running after a failure, because the caller then rolls back.
+        // Wait for all writes even if one fails. The caller rolls back after a failure, and no
+        // write may still be running then.
         join_all(writes).await.into_iter().collect()
     }
 
@@ -121,7 +122,8 @@ impl<D: BlockDevice> BlockDevice for UpdatedDevice<D> {
     }
 
     fn read(&self, offset: u64, len: u32) -> IoFuture<'_, ReadData> {
-        // qemu-img reads a sector in order to pad a short write, and must not find old content.
+        // Return zeros outside the ranges that the image has covered. qemu-img reads a sector in
+        // order to pad a short write, and must not find the volume's old content there.
         Box::pin(async move {
             let old = self.device.read(offset, len).await?.to_vec();
             let mut new = vec![0; old.len()];

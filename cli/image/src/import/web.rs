@@ -236,7 +236,8 @@ impl Download {
                     let is_over = matches!(&e, WebError::Status(s) if s.is_client_error());
                     if self.found_at != self.address && (is_over || self.attempts == ATTEMPTS / 2) {
                         self.found_at.clone_from(&self.address);
-                        // Another mirror may have the same tag for another file.
+                        // Forget the ETag, because another mirror may use the same tag for a
+                        // different file.
                         self.version = None;
                     }
                     last = e.to_string();
@@ -248,7 +249,8 @@ impl Download {
     /// Makes one attempt to resume. A failure may switch the next attempt to a full download.
     fn rest(&mut self) -> Result<BodyReader<'static>, WebError> {
         let rest = self.version.as_deref().map(|version| (self.done_bytes, version));
-        // A server may send less than the range. Only the file's length reveals that.
+        // Request a range only if the file's length is known. A server may send less than the
+        // range, and only the length reveals that.
         let rest = rest.filter(|_| self.total_bytes.is_some());
         let answer = self.client.get(&self.found_at, rest.filter(|_| self.done_bytes > 0))?;
         match answer.status() {

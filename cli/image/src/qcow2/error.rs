@@ -9,7 +9,8 @@ pub enum Qcow2Error {
     /// A version other than 2 and 3.
     #[error("unsupported qcow2 version {0}; expected 2 or 3")]
     Version(u32),
-    /// The image has a backing file. Its author chose the path, so we must not advise flattening.
+    /// The image has a backing file. The image's author chose its path, so the message must not
+    /// advise flattening the image, which would copy that file of this host into it.
     #[error("the image refers to another file on this host, its backing file {name:?}")]
     BackingFile {
         /// The name as written in the image, shortened.

@@ -62,7 +62,8 @@ impl Header {
             return Err(Qcow2Error::BadMagic);
         }
         let version = word(bytes, 4)?;
-        // Check this first: a user who turns to another tool must know about the other files.
+        // Check this before the features. Otherwise a user who is told to convert the image with
+        // another tool would not learn that it refers to other files.
         check_references(bytes, version)?;
         match version {
             2 => {}
