@@ -49,9 +49,10 @@ pub fn fragment_crcs(offset: u32, bytes: &[u8]) -> impl Iterator<Item = u32> + '
 
 /// Whether `crcs` are the [`fragment_crcs`] of `bytes`.
 ///
-/// Many whole pages get one pass, because a pass for each defeats the CPU's prefetcher (ADR 0035).
-/// That finds damage as one CRC32C over all of them does. But wrong checksums can be made to cancel
-/// out, so compare those that a client sends one by one.
+/// A buffer of many whole pages is checked in one pass against the combined checksums, because a
+/// separate pass for each page defeats the CPU's prefetcher (ADR 0035). That detects accidental
+/// damage as well as a single CRC32C over the buffer does. But wrong checksums can be crafted to
+/// cancel each other out, so checksums that come from a client must be compared one by one instead.
 pub fn is_undamaged(offset: u32, bytes: &[u8], crcs: impl ExactSizeIterator<Item = u32>) -> bool {
     const ONE_PASS_PAGES_MIN: usize = 8;
     let is_whole = offset.is_multiple_of(PAGE_BYTES) && bytes.len() == crcs.len() * PAGE;

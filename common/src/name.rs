@@ -45,9 +45,11 @@ pub fn is_staging(path: &str) -> bool {
     staged_for(path).is_some()
 }
 
-/// Begins the name of a snapshot that exists only for a backup. The MDS deletes it in the end.
+/// The name prefix of a snapshot that exists only while it is backed up. The MDS deletes such
+/// snapshots automatically.
 pub const TEMPORARY_SNAPSHOT: &str = ".backup-";
-/// With the id of a service task, names the temporary snapshots that last as long as that task.
+/// The name prefix of a temporary snapshot that lasts as long as a service task. The task's id
+/// follows.
 pub const TASK_SNAPSHOT: &str = ".backup-task-";
 
 /// Whether a snapshot's name begins with [`TEMPORARY_SNAPSHOT`].
@@ -77,8 +79,9 @@ pub const STATE_OF_LABEL: &str = "ogee-state-of";
 pub const STATE_IN_LABEL: &str = "ogee-state-in";
 /// A snapshot has this label, with the value `true`, if the guest's file systems were frozen.
 pub const FROZEN_LABEL: &str = "frozen";
-/// Whether zeros in a volume's large writes are stored as holes: `on` or `off`. Without the label
-/// they are, unless the volume is encrypted. A client reads it when it attaches the volume.
+/// The label that says whether zeros in a volume's large writes are stored as holes: `on` or `off`.
+/// The default is `on`, except for encrypted volumes. A client reads it when it attaches the
+/// volume.
 pub const DETECT_ZEROES_LABEL: &str = "ogee-detect-zeroes";
 
 /// Why a name was refused. The message says what to change.

@@ -31,12 +31,12 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Whether both are one owner, perhaps under different names.
+    /// Whether both are the same owner. Their names may differ.
     pub fn is(&self, other: &Self) -> bool {
         (self.kind, &self.id) == (other.kind, &other.id)
     }
 
-    /// Whether it keeps its volume while that is detached.
+    /// Whether this owner keeps the volume while the volume is detached.
     pub fn is_lasting(&self) -> bool {
         self.kind != OwnerKind::Mapping
     }
@@ -60,11 +60,13 @@ pub const fn cluster_prefix(identity: [u8; 16]) -> u64 {
     u64::from_be_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// A volume or snapshot, whatever it is called: `3f9a1c2e77b04d15-12` or `3f9a1c2e77b04d15-12@7`.
-/// Each has exactly one text, which is also its serialized form.
+/// The permanent id of a volume or snapshot, which a rename does not change: `3f9a1c2e77b04d15-12`
+/// or `3f9a1c2e77b04d15-12@7`. Each id has exactly one text form, which is also how it is
+/// serialized.
 ///
-/// A *native* id has the numbers of its own cluster. A restored volume may *adopt* the id that it
-/// had before, so only the MDS can say which numbers an id means.
+/// A *native* id consists of the prefix of the volume's own cluster and its number there. A
+/// restored volume may *adopt* the id that it had in another cluster, so only the MDS can say which
+/// local volume an id refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct DiskId {
@@ -77,8 +79,8 @@ pub struct DiskId {
 }
 
 impl DiskId {
-    /// `disk:3f9a1c2e77b04d15-12`, which stands for the volume's path. A snapshot adds `@id:7`,
-    /// and only an open takes that form.
+    /// The text that can be used in place of the volume's path: `disk:3f9a1c2e77b04d15-12`. For a
+    /// snapshot, `@id:7` follows, and only opening a disk accepts that form.
     pub fn selector(self) -> VolumeRef {
         let path = VolumePath::parse(&format!("disk:{}", Self { snapshot: None, ..self }));
         // Only a volume number of 0 has no such text.
@@ -113,7 +115,8 @@ impl DiskId {
         format!("{:020x}", ((u128::from(start) << 16) + u128::from(number)) % (1 << 80))
     }
 
-    /// `id:12` or `id:12@id:7`. Only for a native id does that mean the same disk.
+    /// The id's numbers as a reference: `id:12` or `id:12@id:7`. That refers to the same disk only
+    /// if the id is native to this cluster.
     pub fn numbers(self) -> VolumeRef {
         let path = VolumePath::parse(&id_text(self.volume.0)).expect("an id is a path");
         VolumeRef { path, snapshot: self.snapshot.map(|snapshot| id_text(snapshot.0)) }
@@ -127,9 +130,9 @@ pub struct Origin {
     pub disk: DiskId,
     /// The backup's id; 0 if the volume came by mirroring.
     pub backup: u64,
-    /// What that was restored from in turn, newest first; at most [`Self::EARLIER_MAX`].
+    /// The disks that `disk` was itself restored from, newest first; at most [`Self::EARLIER_MAX`].
     pub earlier: Vec<DiskId>,
-    /// What its users called it: `disk`, or the id that it had adopted.
+    /// The id by which its users knew the backed-up disk: `disk`, or the id that it had adopted.
     pub known_as: DiskId,
 }
 

@@ -14,15 +14,15 @@ use tokio::task::JoinHandle;
 /// A bug that can be injected to check that the simulation detects it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectedBug {
-    /// The log says that a batch is durable before it is written.
+    /// The log reports a batch as durable before it is written.
     AckBeforeFlush,
-    /// A copyset takes writes of attach epochs below its fence.
+    /// A copyset accepts writes whose attach epoch is below its fence.
     SkipFence,
     /// A checkpoint leaves out a row of the page map.
     ForgetRow,
     /// A data block is used again before the checkpoint that frees it.
     EarlyBlockReuse,
-    /// A leader serves reads without looking at its lease.
+    /// A leader serves reads without checking its lease.
     IgnoreLease,
     /// A quiesce is acknowledged before the writes in flight are done.
     EarlyQuiesceAck,
@@ -38,15 +38,15 @@ pub enum InjectedBug {
     UnflushedCopy,
     /// Status leaves out what clients report, and that they are silent.
     StatusIgnoresClients,
-    /// `ok-to-stop` counts replicas, but does not ask who can reach them.
+    /// `ok-to-stop` counts replicas, but does not check whether they are reachable.
     StopIgnoresLinks,
-    /// An install gives up a good page although the sender has no good copy of it.
+    /// Installing a Raft snapshot discards a good page although the sender has no good copy of it.
     InstallDropsGoodPages,
     /// A leader trims the entries that a replica needs after the Raft snapshot that it installs.
     TrimDuringInstall,
-    /// The MDS does not hear clients through chunkservers.
+    /// The MDS ignores the client keep-alives that chunkservers relay.
     IgnoreKeepAlives,
-    /// The MDS lets others have a volume during its migration.
+    /// The MDS lets other clients attach a volume during its live migration.
     IgnoreMigration,
     /// A fence does not wait for a follower that has a read lease and does not answer.
     SkipLeaseWait,
@@ -62,11 +62,12 @@ pub enum InjectedBug {
     DoubleFailover,
     /// The MDS overlooks that one of its nodes was started from an older image.
     TrustOlderNode,
-    /// A mirror takes a copy whose connection broke for a complete one.
+    /// A mirror treats a sync whose connection broke as complete.
     CommitHalfSync,
     /// A forced promotion keeps what an unfinished sync has written.
     PromoteHalfSync,
-    /// A client lets a pool move switch, although it has written since its hold began.
+    /// A client lets a pool move switch to the new pool, although it has written since it began to
+    /// hold its writes.
     BrokenHold,
     /// The next owner of an NVMe export writes with the attach epoch of the last one.
     NvmeSharedEpoch,
@@ -76,7 +77,7 @@ pub enum InjectedBug {
     NvmeOldConnections,
     /// All exports of a volume get the same subsystem NQN.
     NvmeReusedNqn,
-    /// A passive gateway reports the last size that it heard of.
+    /// A passive gateway reports its last known size of the volume, which may be stale.
     NvmeStaleSize,
     /// A gateway that does not know a subsystem yet refuses with "do not retry".
     NvmeFinalRefusal,
@@ -90,7 +91,8 @@ pub enum InjectedBug {
     MoveShrinksLayer,
     /// A pool move copies the head although a hidden snapshot is newer than its base.
     MoveIgnoresHiddenSnapshot,
-    /// A mirror's worker attaches its volume as any other writer would.
+    /// A mirror's worker attaches its volume like an ordinary writer, so an outdated worker is not
+    /// refused.
     LateMirrorWorker,
     /// A restart boots its guest as soon as it has fenced the disks.
     RestartWithoutWait,

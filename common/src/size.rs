@@ -21,7 +21,8 @@ impl fmt::Display for ByteLen {
     }
 }
 
-/// A smaller number without a unit is probably not meant as bytes. `rbd` takes it as MiB.
+/// A smaller number without a unit is refused, because it is probably not meant as bytes: Ceph's
+/// `rbd` would take it as MiB.
 const BARE_BYTES_MIN: u64 = 1 << 20;
 
 /// Parses the size of a volume or a quota. Like [`parse_bytes`], but a number from 1 to 1,048,575

@@ -6,7 +6,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .build_client(false)
         .use_arc_self(true)
         .btree_map(".")
-        // So that no log can show their secrets.
+        // No `Debug` for these messages, so that no log can show their secrets.
         .skip_debug(["NewVolume", "Stage"])
         .compile_fds(files)?;
     Ok(())

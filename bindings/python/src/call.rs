@@ -1,8 +1,8 @@
 //! [`Call`]: a future of the SDK, which Python waits for or polls from an event loop.
 //!
 //! Invariants: only Python's threads poll a call, and only they touch Python's objects. The SDK's
-//! threads just wake them, without the GIL. So a closed loop or an interpreter that exits cannot
-//! hurt those threads. No call holds the GIL while it waits.
+//! threads only wake them, without taking the GIL, so a closed event loop or an exiting interpreter
+//! cannot block or crash the SDK's threads. No call holds the GIL while it waits.
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -22,8 +22,9 @@ const SIGNAL_INTERVAL: Duration = Duration::from_millis(100);
 
 type Work = BoxFuture<'static, PyResult<Py<PyAny>>>;
 
-/// Like `_error` in `_types.py`, but it runs no Python code. Such code may release the GIL. An
-/// exiting interpreter then ends a daemon thread by unwinding our frames, and the process crashes.
+/// Converts an SDK error into a Python exception, like `_error` in `_types.py`, but without running
+/// Python code. Python code may release the GIL, and an exiting interpreter then ends a daemon
+/// thread by unwinding through our Rust frames, which crashes the process.
 pub(crate) fn raised(py: Python<'_>, error: &ogee_sdk::Error) -> PyErr {
     let kind = error.kind().as_str();
     let made = py.import("ogee._types").and_then(|types| {
@@ -68,7 +69,8 @@ impl Call {
     fn take(&mut self) -> PyResult<Work> {
         let work = self.work.get_mut().take();
         if self.process.is_some_and(|process| process != std::process::id()) {
-            // Its tasks belong to threads that do not exist here.
+            // The process has forked. The call's tasks belong to threads that do not exist in the
+            // child, so leak the future instead of dropping it.
             std::mem::forget(work);
             return Err(PyRuntimeError::new_err("this call began before a fork"));
         }
@@ -143,7 +145,7 @@ impl Wake for Announce {
         tags.push(self.tag);
         if tags.len() == 1 {
             drop(tags);
-            // This fails only if the socket is full, and then it is readable.
+            // This fails only if the socket is full, and then the event loop is woken anyway.
             let _ = (&self.queue.writer).write_all(&[0]);
         }
     }
@@ -168,7 +170,8 @@ impl Wakeups {
     }
 
     fn take(&self) -> Vec<u64> {
-        // Clear the signal first: a later tag sets it again, or is taken below.
+        // Clear the signal before taking the tags, so that no wakeup is lost: a tag that arrives
+        // later either sets the signal again or is taken below.
         let _ = (&self.0.reader).read_exact(&mut [0]);
         std::mem::take(&mut *self.0.tags.lock())
     }

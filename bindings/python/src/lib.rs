@@ -1,7 +1,9 @@
-//! The native part of the Python package, which adds types, defaults and documentation. Whatever
-//! may wait returns a `Call`. Management calls cross the border as JSON.
+//! The native part of the Python package; the Python part adds types, defaults and documentation.
+//! Every method that may wait returns a `Call`. Management calls pass their arguments and results
+//! as JSON.
 //!
-//! Only the collection of a writer that was never closed keeps the GIL while it waits.
+//! The GIL is held during a wait in only one case: when Python garbage-collects a volume that is
+//! open for writing and was never closed.
 
 // PyO3 hands over owned values, and Python has keyword arguments instead of option structs.
 #![allow(clippy::needless_pass_by_value, clippy::too_many_arguments)]

@@ -9,7 +9,8 @@ use tracing_subscriber::EnvFilter;
 /// The environment variable that holds the log filter.
 pub const VARIABLE: &str = "OGEE_LOG";
 
-/// The session library would warn about every browser that was signed in before a restart.
+/// `tower_sessions_core` is limited to errors, because after a restart it would warn about every
+/// browser that still has an old session cookie.
 const DEFAULT_FILTER: &str =
     "info,openraft=error,rustls=error,aws_config=error,tower_sessions_core=error";
 

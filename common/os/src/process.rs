@@ -1,4 +1,4 @@
-//! Identifies, watches and signals local processes, although their ids are reused.
+//! Identifies, watches and signals local processes, safely despite the reuse of process ids.
 //!
 //! Invariant: a [`ProcessHandle`] opens its pidfd before it checks the command line, so a signal
 //! never hits another process.

@@ -1,7 +1,8 @@
-//! What all calls share: their order, their errors, and running other programs.
+//! What all CSI calls share: serialization per volume, error codes, and running other programs.
 //!
-//! Invariant: a change runs to its end even if the caller hangs up, and no other change of that
-//! volume starts meanwhile. Otherwise a slow publish could take effect after its unpublish.
+//! Invariant: a call that changes a volume runs to completion even if the caller disconnects, and
+//! no other change of that volume starts meanwhile. Otherwise a slow publish could take effect
+//! after the unpublish that follows it.
 
 use ogee_sdk::{Client, ErrorKind};
 use parking_lot::Mutex;
@@ -47,7 +48,8 @@ impl Changes {
 pub(crate) fn status(error: ogee_sdk::Error) -> Status {
     let code = match error.kind() {
         ErrorKind::NotFound => Code::NotFound,
-        // We look before we create, so an earlier attempt has overtaken us. A repeat finds it.
+        // We check for existence before we create, so an earlier attempt of the same call has won
+        // the race. `Aborted` makes the caller retry, and the retry finds the object.
         ErrorKind::AlreadyExists => Code::Aborted,
         ErrorKind::InvalidArgument => Code::InvalidArgument,
         ErrorKind::Attached | ErrorKind::InUse | ErrorKind::Fenced => Code::FailedPrecondition,
@@ -60,15 +62,17 @@ pub(crate) fn status(error: ogee_sdk::Error) -> Status {
     Status::new(code, error.to_string())
 }
 
-/// What `look_up` finds, or `None` if that does not exist for this certificate. The MDS denies
-/// what is out of reach, but it also denies everything to an expired certificate.
+/// Returns what `look_up` finds, or `None` if it does not exist or this certificate may not see it.
+/// The MDS answers `Denied` for such an object, but also for every call with an expired
+/// certificate, which must not be mistaken for a missing object.
 pub(crate) async fn visible<T, F: Future<Output = ogee_sdk::Result<T>>>(
     client: &Client,
     look_up: impl Fn() -> F,
 ) -> Result<Option<T>> {
     let mut found = look_up().await;
     if found.as_ref().is_err_and(|error| error.kind() == ErrorKind::Denied) {
-        // Every valid certificate may make this call. It may have been renewed just now.
+        // Test the certificate with a call that every valid one may make. Then look up again,
+        // because the certificate may have been renewed between the two calls.
         client.tenants().await.map_err(status)?;
         found = look_up().await;
     }

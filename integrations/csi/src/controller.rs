@@ -1,7 +1,9 @@
-//! The controller's calls. To publish a volume is to assign it to the node's host certificate.
+//! The calls of the CSI controller service. Publishing a volume assigns it to the node's host
+//! certificate.
 //!
-//! Invariant: once an unpublish has succeeded, the MDS refuses that node, whatever the node does.
-//! All nodes of a volume have it in the same access mode, so readers and a writer never meet.
+//! Invariants: once an unpublish has succeeded, the MDS refuses that node, whatever the node does.
+//! All nodes that a volume is published to use the same access mode, so it never has read-only
+//! nodes and a writer at the same time.
 
 use crate::call::{Changes, Reply, Result, status, visible};
 use crate::handles::{find_snapshot, find_volume};
@@ -19,7 +21,8 @@ use ogee_sdk::{
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// The id that a volume was made from, or `none`. Unlike its parent, this survives a flatten.
+/// The label with the id of the volume's source, or `none`. Unlike the volume's parent, the label
+/// survives a flatten.
 const SOURCE_LABEL: &str = "csi/source";
 
 pub(crate) struct ControllerService {
@@ -93,7 +96,8 @@ impl ControllerService {
         let source_id = source_id.map_or("none", |source| &source.id);
         labels.insert(SOURCE_LABEL.into(), source_id.into());
 
-        // `exist_ok` is too strict: CSI accepts any size in the range, and a source that is gone.
+        // Compare an existing volume here, because the SDK's `exist_ok` is too strict: CSI accepts
+        // any size in the requested range, and the source may have been deleted since.
         let found = visible(&self.client, || self.client.volume(&path)).await?;
         let volume = if let Some(found) = found {
             let is_same = found.labels.iter().filter(|(k, _)| k.starts_with("csi/")).eq(&labels);
@@ -118,7 +122,8 @@ impl ControllerService {
             let client = with_secret(&self.client, key.as_deref(), &r.secrets)?;
             client.create_volume(&path, size, &options).await.map_err(status)?
         };
-        // After a final error the caller would forget the volume, which exists by now.
+        // The volume exists by now, so report errors as retryable. After a final error, the caller
+        // would forget the volume and leak it.
         let owned = self.client.ensure_owner(&volume, &claim(&name, &volume)).await;
         owned.map_err(|error| Status::unavailable(error.to_string()))?;
         if source.is_some() && limits != Limits::default() {
@@ -132,7 +137,8 @@ impl ControllerService {
         Ok(w::OneVolume { volume: Some(w::Volume { source, ..volume_message(&volume) }) })
     }
 
-    /// Waits until a clone is in the pool of its class. A move that has failed starts again.
+    /// Waits until a clone has moved to the pool of its storage class. A failed move is started
+    /// again.
     async fn arrive(&self, clone: &VolumeInfo, pool: &str) -> ogee_sdk::Result<()> {
         if clone.pool == pool {
             return Ok(());
@@ -182,11 +188,13 @@ impl ControllerService {
             return Err(still_published(&volume));
         }
         if !volume.owner.as_ref().is_some_and(Owner::is_claim) {
-            // It was made by hand, and CSI tells us no name for it but its handle.
+            // The volume was created outside CSI. Its handle is the only name that CSI gives us for
+            // the claim.
             self.client.ensure_owner(&volume, &claim(&r.volume, &volume)).await.map_err(status)?;
         }
         if sharing == Sharing::Readers && volume.hosts.is_empty() {
-            // A reader fences nobody. This fails while a writer lives, or could still write.
+            // A read-only open does not fence an earlier writer, so detach that writer now. This
+            // fails while it is alive or could still write.
             self.client.detach_volume(&volume, false).await.map_err(status)?;
         }
         if changes_mode {
@@ -201,8 +209,8 @@ impl ControllerService {
         let Some(volume) = find_volume(&self.client, &r.volume).await? else { return Ok(Empty {}) };
         for host in &volume.hosts {
             if r.node.is_empty() || r.node == *host {
-                // A chunkserver that is down must not hold up a failover. The next writer's attach
-                // fences the old one without it.
+                // Do not wait for all chunkservers, because one that is down must not hold up a
+                // failover. The next writer's attach fences the old writer in any case.
                 self.client.evict_host(&volume, host).await.map_err(status)?;
             }
         }
@@ -214,7 +222,8 @@ impl ControllerService {
         let volume = self.volume(&r.volume).await?;
         let size = SizeRange::of(r.range)?.at_least(volume.size_bytes)?;
         self.client.resize_volume(&volume, size).await.map_err(status)?;
-        // Also for a block volume: the node's call waits until the device has grown.
+        // Ask for the node's expand call even for a block volume, because that call waits until the
+        // device has grown.
         Ok(w::Expanded { bytes: signed(size), node_must_expand: true })
     }
 
@@ -243,7 +252,8 @@ impl ControllerService {
     }
 }
 
-/// The owner of a volume. People know it as `NAMESPACE/NAME`, if Kubernetes has told us those.
+/// The owner to record for a volume. Its display name is the claim's `NAMESPACE/NAME`, if
+/// Kubernetes has passed those.
 fn claim(id: &str, volume: &VolumeInfo) -> Owner {
     let name = match ["csi/pvc/namespace", "csi/pvc/name"].map(|key| volume.labels.get(key)) {
         [Some(namespace), Some(name)] => format!("{namespace}/{name}"),

@@ -1,8 +1,8 @@
 //! Gives each Kubernetes node a certificate. The node files a CertificateSigningRequest, and the
 //! controller answers it. `docs/adr/0055-kubernetes-by-one-secret.md` has the design.
 //!
-//! Invariants: a key never leaves its node. The controller takes only the public key from what the
-//! requester wrote. Which node that is, it learns from the fields that the API server sets.
+//! Invariants: a private key never leaves its node. Of what the requester wrote, the controller
+//! trusts only the public key. It takes the node's name from fields that the API server sets.
 
 use crate::kubernetes::{KubernetesApi, PAGE_LENGTH, list, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -22,7 +22,7 @@ use ureq::http::Method;
 use x509_cert::der::Decode;
 use x509_cert::request::CertReq;
 
-/// The chart lets only the controller answer requests to this signer.
+/// The signer name of our requests. The Helm chart allows only the controller to answer them.
 const SIGNER: &str = "csi.ogee/node";
 /// Since Kubernetes 1.30, the token of a pod names the pod's node.
 const NODE_OF_TOKEN: &str = "authentication.kubernetes.io/node-name";
@@ -76,7 +76,8 @@ pub async fn enroll(api: &KubernetesApi, node: &str, dir: &Path) -> Result<Princ
     identity(node, dir).ok_or(EnrollmentError::Invalid)
 }
 
-/// `None` if the folder is incomplete, has expired, or came with the cloned disk of another node.
+/// The principal of the certificate in `dir`. `None` if files are missing, or the certificate has
+/// expired or is another node's, as on a cloned disk.
 fn identity(node: &str, dir: &Path) -> Option<Principal> {
     let own = Network::new(Some(&TlsConfig { dir: dir.to_owned() })).ok()?.certificate()?;
     let Holder::Member(who) = &own.holder else { return None };
@@ -98,7 +99,8 @@ fn new_request() -> std::result::Result<(String, Value), rcgen::Error> {
     Ok((key.serialize_pem(), request))
 }
 
-/// An answer has the node's certificate, and then the authority's.
+/// Extracts the credentials from an answered request, which holds the node's certificate followed
+/// by the authority's.
 fn credentials(answered: &Value, key: String) -> Option<Credentials> {
     let chain = String::from_utf8(bytes(&answered["status"]["certificate"])?).ok()?;
     let (own, authority) = chain.split_once("\n-----BEGIN")?;
@@ -136,7 +138,8 @@ fn is_open(request: &Value) -> bool {
     request["status"]["certificate"].is_null() && refusal(request).is_none()
 }
 
-/// What to ask of the MDS, if a pod of `user` has filed this. An approval by others counts nothing.
+/// Checks that a pod of the service account `user` has filed the request, and returns the call to
+/// the MDS. An approval by somebody else does not replace this check.
 fn check(request: &Value, user: &str) -> Result<EnrollNodeRequest> {
     let spec = &request["spec"];
     let node = match list(&spec["extra"][NODE_OF_TOKEN]) {
@@ -150,7 +153,8 @@ fn check(request: &Value, user: &str) -> Result<EnrollNodeRequest> {
     Ok(EnrollNodeRequest { node, public_key: key.raw_bytes().to_vec().into() })
 }
 
-/// The controller's side. Several may run: the API server takes only the first answer.
+/// The controller's side of enrollment. Several may run at once, because the API server accepts
+/// only the first answer.
 #[derive(Debug)]
 pub struct NodeSigner<'a> {
     /// Where the requests are.
@@ -194,9 +198,11 @@ impl NodeSigner<'_> {
         Ok(self.mds.enroll_node(check(request, &self.user)?).await?)
     }
 
-    /// Even a passing failure ends the request. The node then shows why, and its pod asks again.
+    /// Answers one request. Even a transient error fails the request, so that the node shows the
+    /// reason. Its pod then files a new one.
     async fn answer(&self, mut request: Value) -> io::Result<()> {
-        // The requester chooses the name, and it may have any character.
+        // Escape the name for the URL, because the requester chooses it and it may contain any
+        // character.
         let name = name_of(&request).bytes().map(|byte| format!("%{byte:02X}"));
         let name = Vec::from_iter(name).concat();
         match self.issue(&request).await {

@@ -1,7 +1,7 @@
 //! Makes, recognises and grows file systems.
 //!
-//! An interrupted mkfs leaves something that nobody can tell from a user's damaged data. So mkfs
-//! writes to a sparse local file, and we copy that to the volume:
+//! What an interrupted mkfs leaves behind cannot be told from a user's damaged file system. So mkfs
+//! writes to a sparse local file, and we copy that to the volume in these steps:
 //!
 //! ```text
 //! all zeros ──> the first page is our marker ──> the rest is copied ──> the first page is copied
@@ -26,7 +26,8 @@ pub(crate) const PAGE: usize = 4096;
 const PIECE: usize = 256 << 10;
 /// Zeros follow, to the end of the page.
 const MARKER: &[u8] = b"ogee csi: this volume is being formatted, and holds no data\n";
-/// A local file cannot be as large as a volume. The file system grows when it is mounted.
+/// The largest image that is formatted, because a local file cannot be as large as the largest
+/// volume. The file system is grown to the volume's size when it is mounted.
 const IMAGE_BYTES_MAX: u64 = 8 << 40;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -63,7 +64,8 @@ impl FileSystem {
         }
     }
 
-    /// Goes by the magic number. The kernel checks the rest when it mounts.
+    /// Identifies a file system by its magic number only. The kernel checks the rest when it
+    /// mounts.
     pub(crate) fn recognise(first_page: &[u8]) -> Option<Self> {
         if first_page.starts_with(b"XFSB") {
             return Some(Self::Xfs);
@@ -82,7 +84,8 @@ impl FileSystem {
 
     /// Formats a volume that holds no data, and leaves any other as it is.
     pub(crate) async fn format_if_blank(self, client: &Client, info: &VolumeInfo) -> Result<()> {
-        // After a crash of this node, only a mapping for the claim can take the volume again.
+        // After a crash of this node the volume is still attached, and only a mapping for its claim
+        // can take it over. Opening it for writing would fail, so look for a file system read-only.
         if info.attached {
             let reader = client.open(info, Access::Read).await.map_err(status)?;
             let mut page = vec![0; PAGE];
@@ -107,7 +110,7 @@ impl FileSystem {
         page.resize(PAGE, 0);
         volume.write_at(&page, 0).await.map_err(status)?;
         let mut position = PAGE as u64;
-        // An earlier attempt may have written where this image has holes.
+        // Discard the rest, because an earlier attempt may have written where this image has holes.
         volume.discard(position, size - position).await.map_err(status)?;
         loop {
             let image = Arc::clone(&image);
@@ -126,7 +129,8 @@ impl FileSystem {
     async fn image(self, size: u64) -> Result<File> {
         let image = tempfile::tempfile().or_internal("create a temporary file")?;
         image.set_len(size).or_internal("grow a temporary file")?;
-        // The layout must depend neither on the local disk, nor on a small first size.
+        // Fix the layout options. By default they would depend on the local disk and on the initial
+        // size, which may be small.
         let options: &[&str] = match self {
             Self::Ext4 => &["-F", "-T", "default", "-b", "4096", "-m", "0"],
             Self::Xfs => &["-s", "size=4096"],
@@ -138,7 +142,7 @@ impl FileSystem {
     }
 }
 
-/// Whether a format of this volume has begun and not ended.
+/// Whether this is the marker page, which means that formatting has begun and not finished.
 pub(crate) fn is_marker(first_page: &[u8]) -> bool {
     first_page.strip_prefix(MARKER).is_some_and(is_zero)
 }

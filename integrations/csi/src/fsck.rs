@@ -1,6 +1,7 @@
 //! Checks a file system before it is mounted, as a boot would.
 //!
-//! Invariant: we make no repair that needs a decision. So we never run `e2fsck -y` or `xfs_repair`.
+//! Invariant: only safe automatic repairs are made. Repairs that may lose data are left to a
+//! person, so we never run `e2fsck -y` or `xfs_repair`.
 
 use crate::call::{OrInternal, Result};
 use crate::file_system::FileSystem;
@@ -37,7 +38,8 @@ pub(crate) async fn check(file_system: FileSystem, device: &Path) -> Result<()> 
     }
 }
 
-/// For a writable device whose check or mount has failed. It stays mapped while its pod waits.
+/// The error for a writable device whose check or mount has failed. The device stays mapped while
+/// its pod waits, so that an admin can repair it.
 pub(crate) fn refusal(file_system: FileSystem, device: &Path, why: &str) -> Status {
     let program = match file_system {
         FileSystem::Ext4 => "e2fsck -f",
@@ -51,8 +53,9 @@ pub(crate) fn refusal(file_system: FileSystem, device: &Path, why: &str) -> Stat
     ))
 }
 
-/// Whether it must be written before it can be read: it has a journal to replay, or known errors.
-/// A mount that skips the journal would miss data that was synced.
+/// Whether the file system needs a writable mount before it can be mounted read-only: it has a
+/// journal to replay, or recorded errors. A mount that skips the journal would miss data that was
+/// synced.
 pub(crate) async fn needs_recovery(
     file_system: FileSystem,
     device: &Path,
@@ -68,7 +71,7 @@ pub(crate) async fn needs_recovery(
     let mut lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
     while let Some(line) = lines.next_line().await.or_internal("read from xfs_logprint")? {
         if let Some((_, state)) = line.split_once("state: ") {
-            // The whole log would follow.
+            // Stop here, or it would print the whole log.
             child.kill().await.or_internal("end xfs_logprint")?;
             return Ok(state.contains("DIRTY"));
         }

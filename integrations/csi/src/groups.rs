@@ -1,7 +1,7 @@
 //! Group snapshots. The MDS takes all members at one moment, or none.
 //!
-//! Invariant: a handle holds the cluster and the group's number, which is never used again. So a
-//! late or repeated call cannot reach a newer group of the same name.
+//! Invariant: a group's handle contains the cluster's id and the group's number, which is never
+//! reused. So a late or repeated call cannot affect a newer group of the same name.
 
 use crate::call::{Reply, Result, status};
 use crate::controller::{ControllerService, snapshot_message};
@@ -37,7 +37,8 @@ fn group_message(members: &[SnapshotInfo]) -> Option<w::OneGroup> {
 }
 
 impl ControllerService {
-    /// Also those outside our folder, where a volume that was made by hand may be.
+    /// All snapshots, including those outside our folder, because a volume that was created outside
+    /// CSI may be anywhere.
     async fn all_snapshots(&self) -> Result<Vec<SnapshotInfo>> {
         self.client.list_snapshots(&Labels::new(), 0, usize::MAX).await.map_err(status)
     }
@@ -70,7 +71,8 @@ impl ControllerService {
         group_message(&members).ok_or_else(taken)
     }
 
-    /// What is left of a group. The caller must list all of that, and no other snapshot.
+    /// The members of a group that still exist. The request must list all of them, and no existing
+    /// snapshot from outside the group.
     async fn members(&self, r: &w::GroupQuery) -> Result<Vec<SnapshotInfo>> {
         let id = required("group snapshot id", &r.id)?;
         let mismatch = || Status::invalid_argument(format!("these are not the snapshots of {id}"));
@@ -80,7 +82,8 @@ impl ControllerService {
             return Err(mismatch());
         }
         for handle in &r.snapshots {
-            // This also refuses the group of another cluster.
+            // `find_snapshot` fails for a handle of another cluster, so such a group is refused
+            // too.
             if members.iter().all(|member| member.disk_id != *handle)
                 && find_snapshot(&self.client, handle).await?.is_some()
             {

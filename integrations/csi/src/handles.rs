@@ -1,7 +1,7 @@
 //! Finds the volume or snapshot that a handle names. A handle is a disk id, perhaps an adopted one.
 //!
-//! Invariant: a handle of another cluster is an error. It is neither found nor missing, because a
-//! missing volume counts as deleted and fenced, and its device is disconnected.
+//! Invariant: a handle of another cluster is an error, never "not found". A volume that is not
+//! found counts as deleted and fenced, and its device would be disconnected.
 
 use crate::call::{Result, status, visible};
 use crate::request::{snapshot_id, volume_id};

@@ -1,8 +1,9 @@
-//! The keys of encrypted volumes. A secret has one entry for each key, under the key's name.
+//! The keys of encrypted volumes. A Kubernetes secret has one entry for each wrapping key, under
+//! the key's name.
 //!
-//! A mapping's server may restart at any time, and no call brings the secret then. So a node keeps
-//! the data key of each staged volume in `/run`. Invariants: the secret is never written, and
-//! it serves only the call that has brought it.
+//! A mapping's server may restart at any time, outside any CSI call, when the secret is not
+//! available. So a node keeps the data key of each staged volume in `/run`. Invariants: the secret
+//! itself is never stored, and it is used only for the call that carried it.
 
 use crate::call::{OrInternal, Result, status};
 use ogee_common::owner::DiskId;
@@ -13,10 +14,12 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use tonic::Status;
 
-/// The host and the plugin's container must both see it here. `/run/ogee` is not root's.
+/// The folder of the staged data keys. The host and the plugin's container must both see it at this
+/// path. It is not below `/run/ogee`, which root does not own.
 const STAGED_KEYS: &str = "/run/ogee-csi-keys";
 
-/// A client that has the key from the secret. Without a secret, the plugin's own keys must do.
+/// A client that has the wrapping key from the secret. If the call has no secret, the client has
+/// only the plugin's own keys.
 pub(crate) fn with_secret(
     client: &Client,
     key: Option<&str>,

@@ -10,9 +10,10 @@ use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
 const REQUESTS: &str = "apis/certificates.k8s.io/v1/certificatesigningrequests";
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Objects in one answer.
+/// The number of objects in one page of a listing.
 pub(crate) const PAGE_LENGTH: u64 = 50;
-/// More than etcd stores for an object, so that no huge request can hide its page.
+/// The allowance for one object in a response. It is more than etcd stores for an object, so that a
+/// huge request cannot make its whole page unreadable.
 const OBJECT_BYTES_MAX: u64 = 3 << 20;
 
 /// The API server, as a pod sees it.
@@ -27,7 +28,7 @@ pub struct KubernetesApi {
 }
 
 impl KubernetesApi {
-    /// `path` follows that of the collection.
+    /// Calls the API server. `path` is appended to the path of the collection of signing requests.
     pub(crate) async fn call(
         &self,
         method: Method,
@@ -81,12 +82,12 @@ impl KubernetesApi {
     }
 }
 
-/// A string of an object. Kubernetes leaves empty ones out.
+/// The value of a string field, or "" if it is absent. Kubernetes omits empty strings.
 pub(crate) fn text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
-/// The same for a list.
+/// The value of a list field, or an empty list if it is absent.
 pub(crate) fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }

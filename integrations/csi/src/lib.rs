@@ -118,7 +118,8 @@ impl Identity for Plugin {
         Ok(Response::new(all))
     }
 
-    /// Does not ask the cluster: a failed probe restarts the plugin, which would not help.
+    /// Does not check the cluster, because a failed probe restarts the plugin, which would not help
+    /// with a cluster that is down.
     async fn probe(self: Arc<Self>, _: Request<Empty>) -> Reply<Empty> {
         if let Some(node) = &self.node {
             node.check_health()?;

@@ -1,8 +1,9 @@
-//! The node's devices. `ogee volume map` keeps them, in processes that outlive the plugin. It may
-//! run outside our container, so we use only its command line and its JSON.
+//! The node's NBD devices. `ogee volume map` serves them, in processes that outlive the plugin. It
+//! may run outside our container, so we use only its command line and its JSON output.
 //!
-//! Invariants: we never steal a volume. We unmap by force only when the device has lost its volume
-//! permanently, so that its unwritten data has nowhere to go, or when it is read-only and outdated.
+//! Invariants: we never steal a volume from another client. We force an unmap only when the device
+//! has lost its volume permanently, so that its cached writes cannot be saved anyway, or when it is
+//! read-only and the volume has had a writer since it was mapped.
 
 use crate::call::{OrInternal, Result, blocking, execute};
 use crate::file_system::PAGE;
@@ -21,7 +22,8 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 use tonic::Status;
 
-/// Mappings on these devices are ours, and we touch no others. The kernel creates them on demand.
+/// The NBD device numbers that the plugin uses. It touches no other devices. The kernel creates
+/// them on demand.
 const DEVICES: std::ops::Range<u32> = 1000..4096;
 const WATCH_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -55,7 +57,8 @@ pub(crate) enum MapMode {
 }
 
 enum Repair {
-    /// IO might wait forever, and with it the pod's end and the unmount. This makes it fail.
+    /// Force an unmap, which makes pending IO fail. Otherwise that IO might wait forever, and block
+    /// the pod's termination and the unmount.
     Disconnect,
     StartSupervisor(Option<Owner>),
 }
@@ -63,9 +66,9 @@ enum Repair {
 pub(crate) struct Mappings {
     client: Client,
     command: MapCommand,
-    /// Held from a decision to its `map` or forced `unmap`. Never held during IO on a device, so a
-    /// repair can free a call that is stuck.
-    /// It holds the volumes that are being unmapped.
+    /// Held from deciding on a `map` or a forced `unmap` until it is done. Never held during IO on
+    /// a device, so that a repair can unblock a call that is stuck in IO. The set contains the
+    /// volumes that are being unmapped.
     deciding: Mutex<HashSet<String>>,
     /// Why the watcher could not list the mappings at its last try.
     failure: parking_lot::Mutex<Option<String>>,
@@ -104,7 +107,7 @@ impl Mappings {
 
     /// The device of a volume, after any repair that it needs.
     pub(crate) async fn repaired(&self, volume: &str) -> Result<Option<PathBuf>> {
-        // Let a repair that has begun come to its end.
+        // Wait for a repair that is in progress.
         drop(self.deciding.lock().await);
         match self.find(volume).await? {
             Some(mapping) => self.repair(mapping).await,
@@ -114,7 +117,8 @@ impl Mappings {
 
     pub(crate) async fn map(&self, volume: &str, claim: &Owner, mode: MapMode) -> Result<PathBuf> {
         let _deciding = self.deciding.lock().await;
-        // A pod may still have the node of a disconnected device. It must not reach this volume.
+        // Skip devices that are still mounted somewhere. A pod may still have the device node of a
+        // disconnected device, and would get access to this volume through it.
         let mounts = mounts::all()?;
         let device =
             DEVICES.map(|index| PathBuf::from(format!("/dev/nbd{index}"))).find(|device| {
@@ -149,8 +153,8 @@ impl Mappings {
 
     /// Flushes the device and detaches the volume. Fails while the device is in use.
     pub(crate) async fn unmap(&self, volume: &str, device: PathBuf) -> Result<()> {
-        // The kernel drops writes that a fenced device refused, and reports that once. Keeping the
-        // mapping would save nothing.
+        // Unmap even if the flush fails. The kernel drops the writes that a fenced device has
+        // refused, and reports that only once, so keeping the mapping would save no data.
         if let Err(error) = blocking(|| std::fs::File::open(device)?.sync_all()).await {
             tracing::warn!(target: "controlpath", volume, %error, "cached writes have failed");
         }
@@ -175,17 +179,17 @@ impl Mappings {
         Ok((mapping.state == "unattended").then_some(Repair::StartSupervisor(claim)))
     }
 
-    /// Returns the device, unless it is no longer mapped.
+    /// Repairs a mapping if it needs that. Returns its device, or `None` if it is no longer mapped.
     async fn repair(&self, seen: Mapping) -> Result<Option<PathBuf>> {
         let (Some(_), Some(volume)) = (self.diagnose(&seen).await?, seen.disk.as_deref()) else {
             return Ok(Some(seen.device));
         };
         let unmapping = self.deciding.lock().await;
-        // It may have been mapped anew since we looked.
+        // Look again under the lock, because the volume may have been mapped again meanwhile.
         let Some(mapping) = self.find(volume).await? else { return Ok(None) };
         let is_unmapping = unmapping.contains(volume);
         match self.diagnose(&mapping).await? {
-            // An unmap passes through these states.
+            // A normal unmap passes through these states, so they need no repair.
             _ if is_unmapping && matches!(mapping.state.as_str(), "unattended" | "gone") => {}
             Some(Repair::Disconnect) => {
                 tracing::warn!(target: "controlpath", volume, "this node has lost the volume");
@@ -201,7 +205,7 @@ impl Mappings {
         Ok(Some(mapping.device))
     }
 
-    /// Repairs mappings without being asked: no call comes while a pod is stuck in IO.
+    /// Repairs mappings periodically, because no CSI call arrives while a pod is stuck in IO.
     pub(crate) async fn watch(&self) -> Infallible {
         let warn = |error: &Status| tracing::warn!(target: "controlpath", "{}", error.message());
         loop {
@@ -223,8 +227,8 @@ fn name_of(volume: &str) -> String {
     volume.parse().map(|disk: DiskId| disk.selector().to_string()).unwrap_or_default()
 }
 
-/// Whether a line of `ogee volume mapped` is the plugin's. A pod may need it although nothing has
-/// it open.
+/// Whether a line of `ogee volume mapped` is one of the plugin's mappings. A pod may need such a
+/// device even while no process has it open.
 pub fn owns_mapping(device: &Path, volume: &str) -> bool {
     is_ours(device) && DiskId::from_path(volume).is_some()
 }
@@ -261,7 +265,7 @@ pub(crate) fn size_bytes(device: &Path) -> Result<u64> {
     Ok(text.trim_end().parse::<u64>().or_internal(device.display())? * 512)
 }
 
-/// Reads past the page cache, so this fails on a device that is fenced.
+/// Reads the device's first page, bypassing the page cache, so this fails on a fenced device.
 pub(crate) async fn first_page(device: &Path) -> Result<Vec<u8>> {
     #[repr(align(4096))]
     struct Aligned([u8; PAGE]);

@@ -1,7 +1,7 @@
 //! The mount table, from proc_pid_mountinfo(5).
 //!
-//! Invariant: nothing here looks into a mounted file system, which fails once it has lost its
-//! volume. Nothing here removes data either: only empty folders and empty files.
+//! Invariants: nothing here accesses a mounted file system, because that fails once its device has
+//! lost its volume. Nothing here deletes data: only empty folders and empty files are removed.
 
 use crate::call::{OrInternal, Result, execute};
 use crate::request::required;
@@ -12,9 +12,10 @@ use tonic::Status;
 
 pub(crate) struct Mount {
     pub(crate) path: PathBuf,
-    /// The device of the file system, or the device that is itself bound to `path`.
+    /// The device of the file system or, for a raw block volume, the device that is bind-mounted at
+    /// `path`.
     pub(crate) device: PathBuf,
-    /// `None` for a device that is bound.
+    /// `None` for a bind-mounted device.
     pub(crate) fs_type: Option<String>,
     /// Such as `rw,noatime`.
     pub(crate) flags: String,
@@ -69,7 +70,7 @@ pub(crate) async fn on_file(device: &Path, path: &Path) -> Result<()> {
     execute(Command::new("mount").arg("--bind").args([device, path])).await.map(drop)
 }
 
-/// Unmounts and removes `path`, as far as it exists.
+/// Unmounts and removes `path`. It is no error if it is not mounted or does not exist.
 pub(crate) async fn remove(path: &Path) -> Result<()> {
     while at(path)?.is_some() {
         execute(Command::new("umount").arg("--no-canonicalize").arg(path)).await?;

@@ -1,9 +1,10 @@
-//! A node's calls. Staging maps the volume and mounts its file system. Publishing binds that file
-//! system, or the device, to a pod's path.
+//! The calls of the CSI node service. Staging maps the volume and mounts its file system.
+//! Publishing bind-mounts that file system, or the device, at a pod's path.
 //!
-//! Invariant: a pod gets a device only if it has just answered a read. One that has lost its volume
-//! never does, so its old caches reach no new pod when the volume comes back to this node. A
-//! read-only device may answer again, so it must also pass the check in `readers.rs`.
+//! Invariant: a pod gets a device only if that device has just answered a read. A writable device
+//! that has lost its volume never answers again, so its stale caches cannot reach a new pod when
+//! the volume returns to this node. A read-only device may answer again, so it must also pass the
+//! check in `readers.rs`.
 
 use crate::call::{Changes, OrInternal, Reply, Result, blocking};
 use crate::file_system::{FileSystem, is_marker};
@@ -24,9 +25,9 @@ use tonic::{Request, Response, Status};
 
 /// The mount point in the staging folder.
 const MOUNTED: &str = "mounted";
-/// A second one, while a read-only publish runs.
+/// A second mount point there, which exists only during a read-only publish call.
 const READ_ONLY: &str = "read-only";
-/// Those for XFS are optional.
+/// The programs that the plugin needs. Those for XFS are optional.
 const PROGRAMS: [&str; 5] = ["mount", "umount", "mkfs.ext4", "e2fsck", "resize2fs"];
 const GROWTH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const GROWTH_POLLS_MAX: u32 = 600;
@@ -44,7 +45,7 @@ impl NodeService {
         Self { client, name, changes: Changes::default(), mappings }
     }
 
-    /// Waits for neither the cluster nor a device.
+    /// Checks the node's prerequisites, without waiting for the cluster or a device.
     pub(crate) fn check_health(&self) -> Result<()> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let exists = |name: &str| std::env::split_paths(&path).any(|dir| dir.join(name).exists());
@@ -69,7 +70,8 @@ impl NodeService {
             let text = format!("{} is published as {}", volume.path, published.name());
             return Err(Status::failed_precondition(text));
         }
-        // After a final error the kubelet would not unstage, and the mapping would stay.
+        // Report errors as retryable. After a final error the kubelet would not unstage the volume,
+        // and the mapping would be leaked.
         let staged = self.map_and_mount(&r, &volume, &access, &staging).await;
         staged.map(|()| Empty {}).map_err(|error| match error.code() {
             tonic::Code::AlreadyExists => error,
@@ -98,7 +100,8 @@ impl NodeService {
             None => Status::failed_precondition(format!("{} {why}", volume.path)),
         };
         let AccessType::Mount { file_system, flags, .. } = access else {
-            // The marker says that there is no data, so nobody may write any.
+            // Refuse raw access while the volume has the format marker, because a later stage as a
+            // file system would format over whatever was written.
             if mounted.is_some() || is_marker(&page) {
                 return Err(refused("is half formatted; use it as a file system first"));
             }
@@ -118,18 +121,21 @@ impl NodeService {
         }
         if !access.is_reader() {
             check_and_mount(found, flags, &device, &path).await?;
-            // No call to expand comes for a clone that is larger than its source.
+            // Grow the file system now, because no expand call comes for a clone that is larger
+            // than its source.
             return grow_file_system(&device).await.map(drop);
         }
 
-        // The first reader of a crashed file system mounts it once as a writer. No reader can have
-        // mounted it before, and the attach keeps the others waiting.
+        // A file system that was not unmounted cleanly needs recovery, so its first reader mounts
+        // it once for writing. No reader can have mounted it before, and the writer's attach makes
+        // the other readers wait.
         if mounted.is_none()
             && is_read_only(&device)?
             && fsck::needs_recovery(found, &device, &page).await?
         {
             self.drop_device(id, staging).await?;
-            // A needless attach would outdate the readers that have begun meanwhile.
+            // Give up if another node has attached the volume meanwhile. A second attach would
+            // invalidate the devices of the readers that have started since.
             if self.volume(id).await?.attach_epoch != volume.attach_epoch {
                 return Err(has_writer(volume));
             }
@@ -143,21 +149,23 @@ impl NodeService {
             device = self.map_anew(request, &self.volume(id).await?, access, staging).await?;
         }
         check_and_mount(found, &with("ro"), &device, &path).await?;
-        // Another node may have begun a recovery after we had mapped.
+        // Check again, because another node may have attached the volume for a recovery after we
+        // mapped it.
         if !is_read_only(&device)? || !readers::is_current(id, &self.volume(id).await?)? {
             return Err(has_writer(volume));
         }
         Ok(())
     }
 
-    /// Returns a client that can open the volume.
+    /// Stages the volume's data key for its mapping. Returns a client that can open the volume.
     async fn stage_key(&self, request: &w::Stage, volume: &VolumeInfo) -> Result<Client> {
         let client = keys::with_secret(&self.client, volume.key.as_deref(), &request.secrets)?;
         keys::stage(&client, &request.volume, volume).await?;
         Ok(client)
     }
 
-    /// Makes a device without caches. A writer's file system is created first, if need be.
+    /// Maps the volume on a new device, which has no stale caches. For a writer, a blank volume is
+    /// formatted first.
     async fn map_anew(
         &self,
         request: &w::Stage,
@@ -174,7 +182,7 @@ impl NodeService {
                 readers::note(id, volume)?;
                 MapMode::Read
             }
-            // A node has died in the middle of a recovery.
+            // Another node has died while it recovered the file system, so repeat the recovery.
             (Sharing::Readers, AccessType::Mount { .. }) if volume.client_gone => MapMode::Write,
             (Sharing::Readers, _) => return Err(has_writer(volume)),
             (Sharing::Migration, _) if volume.attached && volume.hosts.len() > 1 => {
@@ -185,7 +193,8 @@ impl NodeService {
                 }
                 MapMode::Incoming
             }
-            // What still reads from a backup has content, and this client cannot open it.
+            // Skip this for a volume that is being restored lazily: it is not blank, and this
+            // client cannot open it.
             (_, AccessType::Mount { file_system, .. }) if volume.backup.is_empty() => {
                 Box::pin(file_system.unwrap_or_default().format_if_blank(&client, volume)).await?;
                 MapMode::Write
@@ -199,7 +208,8 @@ impl NodeService {
     async fn drop_device(&self, id: &str, staging: &Path) -> Result<()> {
         let Some(old) = device_of(id)? else { return Ok(()) };
         self.take_down(id, staging).await?;
-        // A supervisor would adopt the old device for as long as anything holds it.
+        // The old device stays while a process has it open, and a new mapping's supervisor would
+        // adopt it with its stale caches.
         if is_device_of(&old, id) {
             let text = format!("{} has lost {id}, and is still open; end its pod", old.display());
             return Err(Status::failed_precondition(text));
@@ -214,7 +224,8 @@ impl NodeService {
 
     async fn take_down(&self, id: &str, staging: &Path) -> Result<()> {
         let device = self.mappings.repaired(id).await?;
-        // Compare only the ends: a bind mount above the staging folder shows it at a second path.
+        // Compare only the last part of the path, because a bind mount above the staging folder
+        // makes the same mount appear at a second path.
         let is_published = |mount: &Mount| {
             Some(&mount.device) == device.as_ref()
                 && !mount.path.ends_with(MOUNTED)
@@ -239,7 +250,7 @@ impl NodeService {
         let path = mounts::resolve(&r.path)?;
         let staging = mounts::resolve(&r.staging)?;
         if is_block && r.read_only && !access.is_reader() {
-            // A read-only mount of a device's node does not stop writes.
+            // A read-only bind mount of a device node does not prevent writes to the device.
             return Err(Status::invalid_argument("a read-only block volume must be ReadOnlyMany"));
         }
         let not_staged = || {
@@ -267,8 +278,9 @@ impl NodeService {
             }
             (None, None) => mounts::on_file(&device, &path).await?,
             (None, Some(staged)) if read_only && !staged.read_only => {
-                // mount binds first and sets the flag then. Only the first step would propagate
-                // from our container to the host. So bind something that has the flag already.
+                // `mount` binds first and sets the read-only flag in a second step, and only the
+                // first step would propagate from our container to the host. So bind from an
+                // intermediate mount that is already read-only.
                 let between = staging.join(READ_ONLY);
                 let flags = staged.flags.replacen("rw", "ro", 1);
                 mounts::on_folder(&["--bind", "-o", &flags], &staged.path, &between).await?;
@@ -277,7 +289,8 @@ impl NodeService {
             }
             (None, Some(staged)) => mounts::on_folder(&["--bind"], &staged.path, &path).await?,
         }
-        // Until it was bound, the device could be disconnected and given to another volume.
+        // Check again: before the bind mount, the device may have been disconnected and reused for
+        // another volume.
         if !is_device_of(&device, &r.volume) {
             mounts::remove(&path).await?;
             return Err(not_staged());
@@ -317,7 +330,7 @@ fn has_writer(volume: &VolumeInfo) -> Status {
     ))
 }
 
-/// Whether an existing device suits this access, and its caches are still right.
+/// Whether an existing device suits this access mode, and its caches are still valid.
 async fn is_usable(
     device: &Path,
     id: &str,
@@ -327,13 +340,13 @@ async fn is_usable(
     let suits = if is_read_only(device)? {
         access.is_reader() && readers::is_current(id, volume)?
     } else {
-        // A reader continues with the recovery of its file system.
+        // A reader may use a writable device only to continue the recovery of its file system.
         !access.is_reader() || matches!(access, AccessType::Mount { .. })
     };
     Ok(suits && first_page(device).await.is_ok())
 }
 
-/// Does nothing if the device is mounted at `path` already.
+/// Checks the file system and mounts it. Does nothing if the device is mounted at `path` already.
 async fn check_and_mount(
     file_system: FileSystem,
     flags: &[String],
@@ -357,7 +370,7 @@ async fn check_and_mount(
     mounted.map_err(|error| fsck::refusal(file_system, device, error.message()))
 }
 
-/// Returns false if no mount of the device is writable.
+/// Grows the device's file system. Returns false if the device has no writable mount.
 async fn grow_file_system(device: &Path) -> Result<bool> {
     let writable = mounts::all()?.into_iter().find(|m| m.device == device && !m.read_only);
     if let Some(Mount { path, fs_type: Some(name), .. }) = writable

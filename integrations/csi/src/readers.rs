@@ -1,8 +1,9 @@
-//! Notices that a read-only device has missed a writer.
+//! Detects that a volume has had a writer since a read-only device was mapped.
 //!
-//! The MDS does not know its readers, and no fence stops one. A node may be cut off while a writer
-//! comes and goes, and then reads new data under old caches. So it notes the volume's attach epoch
-//! before it maps. Invariant: a device is current only while that epoch lasts.
+//! The MDS does not track read-only clients, and fencing does not stop them. A node may be cut off
+//! while a writer attaches and detaches, and would then mix new data with its stale caches. So the
+//! node records the volume's attach epoch before it maps. Invariant: a read-only device is valid
+//! only while the volume is still in that epoch.
 
 use crate::call::{OrInternal, Result};
 use crate::keys::folder_for;
@@ -11,12 +12,13 @@ use ogee_sdk::VolumeInfo;
 use std::io;
 use std::path::PathBuf;
 
-/// Beside the volume's keys, which outlive the plugin just as the mapping does.
+/// The file with the recorded epoch. It is next to the volume's staged keys, so that it outlives
+/// the plugin as the mapping does.
 fn record(handle: &str) -> Option<PathBuf> {
     folder_for(handle).map(|folder| folder.with_extension("epoch"))
 }
 
-/// The volume must have no writer, and no device on this node.
+/// Records the volume's attach epoch. The volume must have no writer, and no device on this node.
 pub(crate) fn note(handle: &str, volume: &VolumeInfo) -> Result<()> {
     let write = |path: PathBuf| {
         path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
@@ -25,7 +27,8 @@ pub(crate) fn note(handle: &str, volume: &VolumeInfo) -> Result<()> {
     record(handle).map_or(Ok(()), write).or_internal("note the attach epoch")
 }
 
-/// Whether nobody has attached or rolled back the volume since the note. False without a note.
+/// Whether nobody has attached or rolled back the volume since its epoch was recorded. False if
+/// there is no record.
 pub(crate) fn is_current(handle: &str, volume: &VolumeInfo) -> Result<bool> {
     let text = on_record(handle, std::fs::read_to_string)?;
     let now = AttachEpoch(volume.attach_epoch);

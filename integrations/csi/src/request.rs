@@ -22,7 +22,8 @@ pub(crate) fn required<'a>(what: &str, text: &'a str) -> Result<&'a str> {
     Ok(text)
 }
 
-/// The volume that a handle names. A name would not do, because it may pass to another volume.
+/// Parses a volume handle. Handles are disk ids and not paths, because a path may pass to another
+/// volume.
 pub(crate) fn volume_id(text: &str) -> Result<Option<DiskId>> {
     Ok(required("volume id", text)?.parse().ok().filter(|disk: &DiskId| disk.snapshot.is_none()))
 }
@@ -31,7 +32,8 @@ pub(crate) fn snapshot_id(text: &str) -> Result<Option<DiskId>> {
     Ok(required("snapshot id", text)?.parse().ok().filter(|disk: &DiskId| disk.snapshot.is_some()))
 }
 
-/// Our name for a CSI name, which may be any text. Different names stay different.
+/// Converts a CSI name, which may be any text, into a valid Ogee name. Different names stay
+/// different.
 pub(crate) fn name(text: &str) -> Result<String> {
     if check_name(required("name", text)?).is_ok() && !text.starts_with(HASHED) {
         return Ok(text.to_owned());
@@ -52,7 +54,8 @@ pub(crate) fn page_limit(limit: i32) -> Result<usize> {
 
 /// The label that the parameter `liveMigration` becomes. An operator may set it too.
 const MIGRATION_LABEL: &str = "csi/liveMigration";
-/// How the volume's hosts share it. The controller changes this only while there are none.
+/// The label that says how the volume's hosts share it. The controller changes it only while the
+/// volume has no hosts.
 pub(crate) const SHARING_LABEL: &str = "csi-sharing";
 
 /// Which nodes may have a volume at one time.
@@ -60,7 +63,7 @@ pub(crate) const SHARING_LABEL: &str = "csi-sharing";
 pub(crate) enum Sharing {
     OneWriter,
     Readers,
-    /// The source and the destination of a virtual machine.
+    /// Two nodes: the source and the destination of a virtual machine's live migration.
     Migration,
 }
 
@@ -121,7 +124,7 @@ impl AccessType {
         }
     }
 
-    /// Also checks that a volume with these labels allows them.
+    /// Parses all capabilities, and checks that a volume with these labels allows them.
     pub(crate) fn of_all(capabilities: &[Capability], labels: &Labels) -> Result<Vec<Self>> {
         capabilities.iter().map(|one| Self::of(Some(one))?.allowed_by(labels)).collect()
     }
@@ -196,7 +199,8 @@ pub(crate) struct Parameters {
     /// The name of the wrapping key.
     pub(crate) key: Option<String>,
     pub(crate) limits: Limits,
-    /// All parameters. They show whose volume it is, and whether a creation is a repeat.
+    /// All parameters, as labels for the volume. They show whose volume it is, and let a repeated
+    /// create call be recognised.
     pub(crate) labels: Labels,
 }
 
