@@ -195,9 +195,10 @@ pub enum SimEvent {
         /// Whether the replica had become unusable.
         damaged: bool,
     },
-    /// A client holds its writes for a pool move. Faults aim at this moment.
+    /// A client holds its writes for a pool move. The simulation times its faults to hit this
+    /// moment.
     Hold {
-        /// Whether it can no longer give the hold up.
+        /// Whether the client has confirmed the hold, and so can no longer abandon it.
         is_confirmed: bool,
     },
 }

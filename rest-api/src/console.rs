@@ -1,4 +1,5 @@
-//! [`ConsoleState`]: what only the console has, beyond the REST API that snapclone serves too.
+//! [`ConsoleState`]: the state that only the console has. The REST API that snapclone serves works
+//! without it.
 //!
 //! | in its folder | contents |
 //! | --- | --- |
@@ -24,7 +25,7 @@ use tokio::sync::Semaphore;
 
 const CONTROL_SOCKET: &str = "control.sock";
 const CONTROL_BYTES_MAX: u64 = 4096;
-/// Each password hash takes 19 MiB of memory and a core.
+/// How many password hashes run at once. Each takes 19 MiB of memory and a core.
 const HASHES_PARALLEL: usize = 2;
 
 /// The console's folder cannot be used.
@@ -54,8 +55,9 @@ pub struct ConsoleState {
 }
 
 impl ConsoleState {
-    /// Opens or creates `folder`. `import_command` runs `ogee image import` on this cluster, and
-    /// lacks only that command's own arguments. Call this within a runtime.
+    /// Opens or creates `folder`. `import_command` is the command line of `ogee image import` for
+    /// this cluster, to which each import appends its own arguments. Call this within a tokio
+    /// runtime.
     pub fn open(
         folder: &Path,
         url: String,
@@ -78,7 +80,7 @@ impl ConsoleState {
             loop {
                 let (stream, _) = next_connection("console", || listener.accept()).await;
                 let Some(state) = weak.upgrade() else { return };
-                // A command that has gone away needs no answer.
+                // Ignore errors, which mean that the calling command has gone away.
                 tokio::spawn(async move { state.answer(stream).await.ok() });
             }
         });

@@ -1,5 +1,5 @@
-//! The guide as HTML, so that a problem can link to its remedy. The pages are part of the program:
-//! they fit its version, and need neither the internet nor a working cluster.
+//! The guide as HTML, so that a problem can link to its remedy. The pages are compiled into the
+//! program, so they match its version and need neither the internet nor a working cluster.
 //!
 //! Invariant: pages keep their file names, and headings get the anchors that mdBook gives them. So
 //! `health.md#reads-that-fail` means the same here as in the repository.

@@ -24,7 +24,7 @@ use utoipa::ToSchema;
 
 /// Imports that run at once. A tenant may have only one of them.
 const RUNNING_MAX: usize = 2;
-/// So many ended imports stay in the list.
+/// This many finished imports stay in the list.
 const ENDED_MAX: usize = 100;
 const RESERVE_BYTES: u64 = 4 << 30;
 
@@ -92,14 +92,14 @@ impl Imports {
         views.into_iter().filter(|view| who.covers(&view.volume)).collect()
     }
 
-    /// Returns whether `who` may see such an import.
+    /// Cancels an import. Returns false if there is none with this id that `who` may see.
     pub(crate) fn cancel(&self, who: &Principal, id: u64) -> bool {
         let all = self.all.lock();
         let found = all.get(&id).filter(|it| who.covers(&it.view.lock().volume));
         found.inspect(|it| it.cancel.notify_one()).is_some()
     }
 
-    /// Takes a place for an import. Returns `None` if too many are running.
+    /// Reserves a slot for an import. Returns `None` if too many are running.
     pub(crate) fn begin(&self, who: &Principal, volume: &str) -> Option<RunningImport> {
         let tenant = who.tenant().map(str::to_owned);
         let mut all = self.all.lock();
@@ -162,7 +162,8 @@ fn pid_of(child: &Child) -> Option<Pid> {
     Pid::from_raw(child.id()?.try_into().ok()?)
 }
 
-/// Counts as failed if it is dropped early, as when a browser goes away during its upload.
+/// A running import. It counts as failed if it is dropped early, as when a browser disconnects
+/// during its upload.
 pub(crate) struct RunningImport(Arc<Import>);
 
 impl RunningImport {
@@ -182,7 +183,8 @@ impl RunningImport {
             let line = tokio::select! {
                 line = lines.next_line() => line,
                 () = self.cancelled() => {
-                    // The command then deletes its unfinished volume. It may have ended already.
+                    // On SIGINT the command deletes its unfinished volume. Ignore errors, because
+                    // it may have exited already.
                     let _ = pid_of(&child).map(|pid| kill_process(pid, Signal::INT));
                     error = Some("it was cancelled".to_owned());
                     continue;

@@ -21,7 +21,7 @@ pub enum SnapcloneStartError {
     /// The service that runs tasks cannot start.
     #[error(transparent)]
     Service(#[from] ServiceError),
-    /// An API without tokens would undo the cluster's certificates.
+    /// An API without tokens would let every local user bypass the cluster's certificates.
     #[error(
         "every user of this host could use the cluster through this service; set api.tokens, or \
          listen on unix:/path (for Curve's API also: curve.trust_network = true)"
@@ -44,7 +44,7 @@ async fn run(
     config: SnapcloneConfig,
     shutdown: LocalBoxFuture<'_, ()>,
 ) -> Result<(), SnapcloneStartError> {
-    // Only their local addresses protect these.
+    // These listeners have no tokens, and are protected only by listening on a local address.
     let local_api = config.api.as_ref().filter(|api| api.tokens.is_none()).map(|api| &api.listen);
     let local_curve = config.curve.as_ref().filter(|c| !c.trust_network).map(|c| &c.listen);
     let is_open_to_all_users =

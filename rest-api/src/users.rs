@@ -23,8 +23,8 @@ const USERS_MAX: usize = 1024;
 
 /// Failed attempts are counted for this long.
 const ATTEMPT_WINDOW: Duration = Duration::from_secs(15 * 60);
-/// The attempts from one address for one name. The limit for a name from all addresses is higher,
-/// so that a single attacker cannot lock a user out.
+/// The limit on failed attempts from one address for one name. The limit for a name from all
+/// addresses is higher, so that a single attacker cannot lock a user out.
 const ATTEMPTS_PER_PAIR: u32 = 5;
 const ATTEMPTS_PER_ADDRESS: u32 = 25;
 const ATTEMPTS_PER_NAME: u32 = 100;
@@ -33,7 +33,7 @@ const COUNTERS_MAX: usize = 100_000;
 /// Why a user could not sign in, or could not be changed.
 #[derive(Debug, thiserror::Error)]
 pub enum UserError {
-    /// It does not say which of the two was wrong.
+    /// The name or the password is wrong. The error deliberately does not say which.
     #[error("the name or the password is wrong")]
     WrongPassword,
     /// The link is unknown.
@@ -57,8 +57,8 @@ struct Link {
     /// SHA-256 of the link's code.
     digest: String,
     expires_unix_ms: u64,
-    /// The admin who asked for it, unless that was root on the console's host. The link is valid
-    /// only while that user remains an admin, or it would be a way back in.
+    /// The admin who issued the link, unless root on the console's host did. The link is valid only
+    /// while that user remains an admin, or a removed admin could use it to regain access.
     issuer: Option<String>,
 }
 
@@ -68,7 +68,7 @@ struct User {
     /// Argon2id, in the PHC string format. A user who has not used the first link has none.
     password: Option<String>,
     link: Option<Link>,
-    /// A random value that the user's sessions repeat.
+    /// A random value that each of the user's sessions stores. Changing it ends those sessions.
     stamp: String,
 }
 
@@ -201,7 +201,8 @@ impl Users {
         })
     }
 
-    /// Uses up a link, and sets its user's password. This blocks for the time of a hash.
+    /// Redeems a one-time link, and sets its user's password. This blocks while the password is
+    /// hashed.
     pub(crate) fn redeem_link(&self, code: &str, password: &str) -> Result<SignedIn> {
         let digest = digest_of(code);
         let has_link = |user: &User| {
@@ -223,10 +224,11 @@ impl Users {
         })
     }
 
-    /// Checks a password. This blocks for the time of a hash, also if there is no such user.
+    /// Checks a password. This blocks while a hash is computed, even if there is no such user, so
+    /// that timing does not reveal which names exist.
     pub(crate) fn sign_in(&self, name: &str, password: &str, from: IpAddr) -> Result<SignedIn> {
         let user = self.all.lock().get(name).cloned();
-        // A digest keeps the counters small, whatever is sent as a name.
+        // Count by the name's digest, so that a very long name cannot bloat the counters.
         let counted_name = Some(digest_of(name));
         let counters = [
             ((Some(from), counted_name.clone()), ATTEMPTS_PER_PAIR),

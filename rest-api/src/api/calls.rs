@@ -1,8 +1,9 @@
 //! The routes that are derived from the calls of the SDK, and their OpenAPI description. See
 //! [`ogee_sdk::calls`].
 //!
-//! A call's arguments come from the path. The rest are in the query of a `GET` or a `DELETE`, and
-//! otherwise in the body. A list is answered as a page, like the lists that have cursors.
+//! A call's arguments come from the path. Those that are not in the path are in the query of a
+//! `GET` or a `DELETE`, and otherwise in the body. A list is returned as a single page, in the same
+//! form as the lists that have cursors.
 
 use super::Api;
 use super::input::{Body, Filter, Parted, malformed};
@@ -89,7 +90,8 @@ impl Operation {
         self.route.field.or(is_list.then_some("items"))
     }
 
-    /// An argument from the path or the query, where numbers and booleans are text too.
+    /// Converts an argument from the path or the query, where numbers and booleans arrive as text,
+    /// to its JSON type.
     fn typed(&self, name: &str, text: String) -> Value {
         let types = self.signature.arguments.get(name).map_or(&Value::Null, |it| &it["type"]);
         // The types of an optional argument are a list that ends with "null".

@@ -1,12 +1,12 @@
-//! Keeps web pages away from an API that has no tokens.
+//! Protects an API without tokens from cross-site requests by web pages.
 //!
-//! Any page can make a browser send requests to an address that the browser reaches. It marks most
-//! of them with `Origin` or `Sec-Fetch-Site`. A GET over plain HTTP to another host has neither,
-//! and Curve's API changes things with GET. There the `User-Agent` shows the browser; a foreign
-//! page cannot change that without a preflight, which has `Origin`.
+//! Any web page can make a browser send requests to any address that the browser can reach. The
+//! browser marks most of them with `Origin` or `Sec-Fetch-Site`. A GET over plain HTTP to another
+//! host has neither, and Curve's API makes changes with GET. Such a request is recognised by its
+//! `User-Agent`, which a page cannot change without a CORS preflight, and that has `Origin`.
 //!
-//! A page can also point its own name at the listener (DNS rebinding), and then that name is in
-//! `Host`. These listeners serve no pages, so every origin is foreign.
+//! A page can also point its own DNS name at the listener (DNS rebinding), and then that name is in
+//! `Host`. These listeners serve no pages, so every origin is refused.
 
 use super::problem::{Problem, ProblemKind};
 use axum::Router;
@@ -18,8 +18,9 @@ use axum::response::{IntoResponse, Response};
 use ogee_snapclone::service::ListenAddr;
 use std::net::IpAddr;
 
-/// Guards `router` if only its address `listen` protects it. Browsers cannot reach a UNIX socket,
-/// whose clients send any `Host`. `names` are further DNS names that the operator controls.
+/// Adds these checks to `router`. `listen` is its address, if nothing but that address protects it.
+/// A UNIX socket is not checked, because browsers cannot reach it and its clients send any `Host`.
+/// `names` are further DNS names that the operator controls.
 pub(crate) fn guard(router: Router, listen: Option<&ListenAddr>, names: &[String]) -> Router {
     let Some(ListenAddr::Tcp(addr)) = listen else { return router };
     let mut names = names.to_vec();
@@ -54,7 +55,7 @@ fn may_be_from_a_page(headers: &HeaderMap) -> bool {
         || headers.get("sec-fetch-site").map_or(is_browser, |site| site != "none")
 }
 
-/// Whether no outsider decides where `host` leads.
+/// Whether `host` is an IP address or one of our own names, so that DNS rebinding is impossible.
 fn is_ours(host: &HeaderValue, names: &[String]) -> bool {
     let Ok(authority) = Authority::try_from(host.as_bytes()) else { return false };
     let name = authority.host().trim_matches(['[', ']']);

@@ -60,7 +60,8 @@ pub(super) async fn get_history(
         if named.next().is_some() {
             return Err(Problem::invalid("name only one of volume, pool, host and disk"));
         }
-        // A cluster that was restored from backups gives the same ids to other volumes.
+        // Ignore history from before the volume was created. It may be another volume's, because a
+        // cluster that was restored from backups reuses ids.
         let since = volume.as_ref().map_or(0, |volume| volume.created_unix_ms / 1000);
         let view = history.read(series, query.range, since..=clock::unix_ms() / 1000);
         view.map_err(|error| {

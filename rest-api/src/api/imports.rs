@@ -1,6 +1,7 @@
 //! Routes that import images. Only the console has them.
 //!
-//! The import runs with the console's own rights, so every argument is checked here.
+//! An import runs with the console's own rights and not the user's, so every argument is checked
+//! here.
 
 use super::input::{Body, Filter, Parted, name, volume_path};
 use super::problem::{Problem, ProblemKind};
@@ -45,7 +46,8 @@ pub(super) struct NewImport {
 }
 
 impl NewImport {
-    /// The arguments for `ogee image import`. None of them can name a file of this host.
+    /// The arguments for `ogee image import`. They are checked so that none can name a file on this
+    /// host.
     fn arguments(&self, who: &Principal) -> Result<Vec<String>, Problem> {
         let mut arguments = vec![];
         if let Some(pool) = &self.pool {

@@ -112,7 +112,8 @@ pub(super) fn task_key(headers: &HeaderMap, who: &str) -> Result<Vec<u8>, Proble
     Ok(digest(&SHA256, whole.as_bytes()).as_ref()[..16].to_vec())
 }
 
-/// Parses a filter, `key=value,key=value`. A comma that no `key=` follows belongs to a value.
+/// Parses a label filter, `key=value,key=value`. A comma that is not followed by `key=` is part of
+/// the value.
 pub(super) fn labels(filter: Option<&str>) -> Result<ogee_sdk::Labels, Problem> {
     let mut pairs: Vec<(String, String)> = vec![];
     for part in filter.into_iter().flat_map(|filter| filter.split(',')) {

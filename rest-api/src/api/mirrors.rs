@@ -1,6 +1,7 @@
 //! The routes that list and change mirrors.
 //!
-//! Invariant: a promotion answers with a success only when it is done. It never continues later.
+//! Invariant: a promotion returns success only when it is done. It never continues in the
+//! background after the response.
 
 use super::Shared;
 use super::input::{Body, Filter, Parted, after_id, page_limit};
@@ -12,7 +13,8 @@ use std::time::Duration;
 use utoipa::{IntoParams, ToSchema};
 
 const LIST: &str = "mirrors";
-/// Leaves time for one more call to the MDS before the request times out.
+/// The longest wait for the other site. It leaves time for one more call to the MDS before the
+/// request times out.
 const WAIT_SECONDS_MAX: u32 = 30;
 
 #[derive(Debug, Deserialize, IntoParams)]
@@ -98,7 +100,8 @@ pub(super) async fn change_mirrors(
         return Err(Problem::invalid(format!("wait_seconds: expected 0 to {WAIT_SECONDS_MAX}")));
     }
     let continues = matches!(action, MirrorAction::Sync | MirrorAction::Verify);
-    // An old time would let a promotion trust old news of the other site.
+    // Refuse it for other actions: with an old time, a promotion would accept an outdated report
+    // from the other site.
     if request.since_unix_ms != 0 && !continues {
         return Err(Problem::invalid("since_unix_ms is only for a sync or a verification"));
     }

@@ -127,7 +127,8 @@ impl Api {
     async fn location(&self, name: &str) -> Result<RepoLocation, Problem> {
         self.require_repository(name).await?;
         let (all, mds, name) = (self.repositories.clone(), self.mds.clone(), name.to_owned());
-        // No token may have the secrets. A new task calls in this instance's own name.
+        // No token's role may read a repository's secrets. So make the call in a new tokio task,
+        // where it carries this instance's own identity instead of the token's.
         let found = tokio::spawn(async move { all.find(&mds, &name).await });
         found.await.expect("it is never aborted").context("get access to the repository")
     }

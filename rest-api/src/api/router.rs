@@ -29,7 +29,8 @@ use utoipa_axum::routes;
 
 /// Paths that need no token.
 const PUBLIC: [&str; 3] = ["/healthz", "/openapi.json", users::SESSION_PATH];
-/// Requests in progress of one tenant, or of another token: a quarter of all connections.
+/// The limit on concurrent requests of one tenant, or of one token without a tenant: a quarter of
+/// all connections.
 const REQUESTS_MAX: usize = 64;
 /// How long the result of an MDS health check is cached.
 const HEALTH_EVERY: Duration = Duration::from_secs(1);
@@ -151,7 +152,8 @@ async fn attend(State(api): State<Arc<Api>>, request: Request, next: Next) -> Re
             result = %if is_denied { "denied" } else { "passed-on" }
         );
     }
-    // Otherwise one address could take all anonymous requests, and keep everybody from signing in.
+    // Count anonymous requests by address. Otherwise one address could use up their shared limit,
+    // and keep everybody from signing in.
     let party = match &who {
         Some(who) if !is_public => who.party(),
         _ => users::origin_of(request.extensions()).to_string(),

@@ -11,7 +11,7 @@ use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Tokens that a tokens file of the API may have.
+/// The most tokens that a tokens file may have.
 const API_TOKENS_MAX: usize = 256;
 
 /// Minimum token length: 16 random bytes in hexadecimal.

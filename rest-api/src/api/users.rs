@@ -1,8 +1,8 @@
 //! Routes for signing in, and for the console's users. Only the console has them.
 //!
-//! A session is a cookie that scripts cannot read, and that browsers do not send from other sites.
-//! [`principal_of`] also refuses such requests by itself, because other ports of the same host
-//! count as the same site.
+//! A session is a cookie that scripts cannot read, and that browsers do not send with cross-site
+//! requests. [`principal_of`] also refuses requests from other origins itself, because browsers
+//! treat other ports of the same host as the same site.
 
 use super::input::{Body, Parted};
 use super::problem::{MdsResult, Problem, ProblemKind};
@@ -20,10 +20,12 @@ use tower_sessions::{Expiry, MemoryStore, Session, SessionManagerLayer};
 use utoipa::ToSchema;
 
 pub(super) const SESSION_PATH: &str = "/v1/session";
-/// A session ends this long after the sign-in, because nothing modifies it afterwards.
+/// A session ends this long after the sign-in. The expiry is configured as inactivity, but only a
+/// change to the session would reset it, and there is none.
 const SESSION_LIFE: time::Duration = time::Duration::hours(12);
 const USER_KEY: &str = "user";
-/// A page of another origin can send this header only after a preflight, which we never allow.
+/// The header that proves that the console's own page has sent a request. A page of another origin
+/// can send it only after a CORS preflight, which we never allow.
 const PAGE_HEADER: &str = "x-ogee-console";
 
 pub(super) fn session_layer(console: &ConsoleState) -> SessionManagerLayer<MemoryStore> {
@@ -104,7 +106,8 @@ pub(super) async fn sign_in(
         };
         tokio::task::spawn_blocking(check).await.expect("it is never aborted")
     };
-    // In a task of its own, the hash keeps its turn even if the client disconnects.
+    // Hash in a separate task, so that it keeps its permit until it ends. Otherwise a client could
+    // exceed the limit on parallel hashes by disconnecting.
     let checked = tokio::spawn(check).await.expect("it is never aborted");
     let who = checked.as_ref().ok().and_then(|it| api.console.as_ref()?.users.principal_of(it));
     let who = who.map_or("unknown".to_owned(), |who| who.to_string());

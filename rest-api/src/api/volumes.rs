@@ -1,5 +1,6 @@
 //! The routes for volumes that differ from their calls in the SDK: listings have cursors, a clone
-//! does not wait for its move, and no request can name a key of this host.
+//! into another pool does not wait for its move, and no request can use an encryption key that is
+//! stored on this host.
 
 use super::Shared;
 use super::input::{Body, Filter, Parted, after, cursor, labels, page_limit};

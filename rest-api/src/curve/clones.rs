@@ -108,14 +108,15 @@ impl Curve {
         let tenants =
             self.mds.list_tenants().await.map_err(|e| Code::of("list tenants", &e))?.tenants;
         let tenant = |name| tenants.iter().find(|tenant| Some(&tenant.name[..]) == name);
-        // A tenant clones into its own folder, under its quota. Nobody else clones into it.
+        // A tenant may clone only into its own folder, where its quota applies, and nobody else may
+        // clone into that folder.
         if tenant(ogee_proto::access::top_folder(&new_path)) != tenant(Some(user)) {
             return Err(Code::InvalidUser);
         }
         if let Some(pool) = params.given("Poolset") {
             self.refuse_other_pool(&source, pool).await?;
         }
-        // As the MDS records it for a clone of this source.
+        // The `parent` that the MDS records for a clone of this source.
         let parent = match &snapshot {
             Some(snapshot) => format!("{}@{}", source.path, snapshot.name),
             None => source.path.clone(),
@@ -328,7 +329,7 @@ impl Curve {
             None => self.snapshots_of(&path).await?.iter().any(|s| s.clones > 0),
         };
         if children.is_empty() {
-            // Children are hidden if the source was renamed or rolled back.
+            // Clones may exist that we cannot list, if the source was renamed or rolled back.
             let status = if hidden { HAS_REF } else { NO_REF };
             return Ok(json!({"RefStatus": status, "TotalCount": 0}));
         }

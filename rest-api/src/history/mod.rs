@@ -25,13 +25,13 @@ use utoipa::ToSchema;
 
 /// The time between two measurements.
 pub(crate) const SAMPLE_SECONDS: u64 = 10;
-/// An unfinished interval is stored after so many measurements, which a restart may therefore lose.
+/// An unfinished interval is stored after this many measurements, so a restart may lose that many.
 const SAVE_EVERY: u32 = 6;
 /// If more volumes than this do IO in one interval, the busiest are kept.
 const VOLUMES_MAX: u64 = 10_000;
-/// The same for the cluster, its pools, its hosts and its disks together.
+/// Like `VOLUMES_MAX`, for the series of the cluster, its pools, its hosts and its disks together.
 const PARTS_MAX: u64 = 1_200;
-/// A forecast needs so many points.
+/// A forecast needs at least this many points.
 const FORECAST_POINTS_MIN: usize = 12;
 const DAY_SECONDS: u64 = 86_400;
 
@@ -51,7 +51,8 @@ pub(crate) enum Series<'a> {
 }
 
 impl Series<'_> {
-    /// Volumes have rings of their own, so their ids cannot collide with the hashes of the others.
+    /// The key in a ring: a volume's id, or a hash of the name of any other series. They cannot
+    /// collide, because volumes have rings of their own.
     fn key(self) -> u64 {
         let name = match self {
             Self::Volume(id) => return id,
@@ -255,8 +256,8 @@ impl History {
         self.0.iter().map(|tier| tier.record(unix_seconds, samples)).fold(Ok(()), Result::and)
     }
 
-    /// A series during the last `range` of its `life`, which is in seconds since 1970. A volume has
-    /// at most a week.
+    /// Reads the last `range` of a series, limited to `life`, the time during which its subject has
+    /// existed, in seconds since 1970. A volume's history covers at most a week.
     pub(crate) fn read(
         &self,
         series: Series<'_>,
@@ -267,7 +268,7 @@ impl History {
         if series.is_volume() {
             return Ok(view);
         }
-        // A new cluster has too few points in the coarser rings.
+        // Fall back to finer rings, because a new cluster has too few points in the coarser ones.
         for range in [TimeRange::Week, TimeRange::Day, TimeRange::Hour] {
             let usage = self.points(series, range, &life)?.usage();
             if usage.len() >= FORECAST_POINTS_MIN {

@@ -58,7 +58,8 @@ impl Measurement {
     }
 }
 
-/// While the MDS does not answer, the history gets a gap.
+/// Records measurements until the history is dropped. While the MDS does not answer, the history
+/// gets a gap.
 pub(crate) async fn record_until_dropped(history: Weak<History>, client: Client, mds: MdsClient) {
     const STEP_MS: u64 = 1000 * SAMPLE_SECONDS;
     let mut has_failed = false;
@@ -72,7 +73,8 @@ pub(crate) async fn record_until_dropped(history: Weak<History>, client: Client,
             }
             has_failed = error.is_some();
         }
-        // Aim just behind the start of the next interval, so that each gets one measurement.
+        // Wake just after the start of the next interval, so that each interval gets one
+        // measurement.
         let pause_ms = STEP_MS - clock::unix_ms() % STEP_MS + 100;
         tokio::time::sleep(Duration::from_millis(pause_ms)).await;
     }
