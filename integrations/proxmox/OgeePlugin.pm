@@ -24,8 +24,8 @@ use PVE::Tools;
 
 use parent 'PVE::Storage::Plugin';
 
-# The test changes these three, to play two nodes on one machine.
-# The caller's environment or working folder could name another cluster than the daemon's.
+# The test overrides these three, to simulate two nodes on one machine. `ogee` runs without the
+# caller's environment and working folder, which could select another cluster than the daemon's.
 our @OGEE = qw(/usr/bin/env --ignore-environment --chdir=/ /usr/bin/ogee);
 our $RUN_DIR = '/run';
 our $NODES_DIR = '/etc/pve/nodes';
@@ -34,15 +34,18 @@ use constant {
     # Exit codes of `ogee`.
     NOT_FOUND => 3,
     CONFLICT => 4,
-    # The content of a template's disk. Proxmox lets no user choose such a name.
+    # The snapshot that holds the content of a template's disk. Proxmox lets no user choose such a
+    # name.
     BASE_SNAPSHOT => '__base__',
     # Proxmox holds the lock of a shared storage for at most a minute.
     COMMAND_SECONDS => 50,
-    # One process asks all storages for their status in turn.
+    # A short timeout, because one process asks all storages for their status in turn.
     STATUS_SECONDS => 10,
-    # QEMU and swtpm may close a disk just after Proxmox has gone on.
+    # How long to wait for a disk to be closed. QEMU and swtpm may close it just after Proxmox has
+    # moved on to deactivating it.
     CLOSE_SECONDS => 2,
-    # A guest waits for its daemon, and gets no IO errors.
+    # Practically forever, so that a guest waits while the daemon is down instead of getting IO
+    # errors.
     RECONNECT_SECONDS => 365 * 24 * 3600,
 };
 
@@ -59,7 +62,7 @@ my sub ogee ($arguments, %options) {
         outfunc => sub ($line) { $output .= $line },
         errfunc => sub ($line) { $last_error = $line },
     );
-    # Proxmox runs in taint mode. We trust `ogee`.
+    # The match untaints the output, because Proxmox runs in taint mode. We trust `ogee`.
     return decode_json(($output =~ /(.*)/s)[0]) if $code == 0;
     return undef if any { $_ == $code } ($options{allow} // [])->@*;
     die 'ogee: ' . (eval { decode_json($last_error)->{error}{message} } // $last_error) . "\n";
@@ -96,7 +99,8 @@ my sub checked ($name) {
 sub parse_volname ($class, $volname) {
     my ($name, $kind, $vmid) = $volname =~ $VOLNAME
         or die "'$volname' is not the name of a disk, such as vm-100-disk-0\n";
-    # A linked clone does not name its template, because it outlives it.
+    # A linked clone's name does not include its template, because the clone can outlive the
+    # template.
     return ('images', $name, $vmid, undef, undef, $kind eq 'base', 'raw');
 }
 
@@ -147,12 +151,13 @@ my sub vms_of ($storeid, $volname) {
     return @vms;
 }
 
-# The forgotten export of a cancelled migration holds a volume too.
+# Whether any client holds the volume. The forgotten export of a cancelled migration counts too.
 my sub has_client ($volume) { $volume->{attached} || $volume->{migration} }
 
 # Dies unless this node may take the volume from its client. Proxmox runs a VM only on the node that
-# has its configuration, and moves that only after it has stopped the VM or fenced its node. So if
-# all VMs of the volume are here, the client is a forgotten export or a dead node.
+# has its configuration, and moves the configuration only after it has stopped the VM or fenced its
+# node. So if all VMs of the volume are on this node, the client is a forgotten export or a dead
+# node.
 my sub check_ownership ($storeid, $volname, $volume) {
     # Without a quorum, our copy of the configurations may be old.
     PVE::Cluster::check_cfs_quorum();
@@ -206,7 +211,8 @@ my sub end_export ($socket, %options) {
         || !any { $_->{socket} eq $socket } exports(%options);
 }
 
-# Forgotten exports whose volumes have moved on would pile up.
+# Ends the exports that no longer have their volume. Proxmox does not always deactivate them, so
+# they would pile up.
 my sub end_dead_exports (%options) {
     my $lock = lock_exports(LOCK_EX | LOCK_NB) or return;
     for my $export (exports(%options)) {
@@ -216,8 +222,8 @@ my sub end_dead_exports (%options) {
     }
 }
 
-# Leaves the volume without a client on any node, or dies. Returns its `id:N`, which cannot pass to
-# another volume before the next step.
+# Detaches the volume on all nodes, or dies. Returns its `id:N` for the next step, because its name
+# could pass to another volume meanwhile.
 my sub detach_everywhere ($storeid, $scfg, $volname, %options) {
     poll(CLOSE_SECONDS, sub { end_export(socket_of($scfg, $volname)) })
         or die "$storeid:$volname is in use on this node\n";
@@ -236,12 +242,14 @@ my sub detach_everywhere ($storeid, $scfg, $volname, %options) {
 
 # The storage
 
-# Proxmox refuses a version above its own, and warns of one below. We fit 12 to 15.
+# Proxmox refuses an API version above its own, and warns of a lower one. This plugin works with 12
+# to 15.
 sub api { min(PVE::Storage->APIVER, 15) }
 
 sub type { 'ogee' }
 
-# Otherwise a migration would copy each disk and delete the original with its snapshots.
+# Declare the type as shared. Otherwise a migration would copy each disk, and delete the original
+# with its snapshots.
 push @PVE::Storage::Plugin::SHARED_STORAGE, type();
 
 sub plugindata {
@@ -282,12 +290,12 @@ sub status ($class, $storeid, $scfg, @) {
     my $pool = first { $_->{name} eq pool($scfg) } ogee([qw(pool ls)], %options)->@*;
     die "Ogee has no pool '" . pool($scfg) . "'; see: ogee pool ls\n" if !$pool;
     my $tenant = first { $_->{name} eq folder($scfg) } ogee([qw(tenant ls)], %options)->@*;
-    # This is the only call that Proxmox makes regularly.
+    # Clean up here, because this is the only call that Proxmox makes regularly.
     end_dead_exports(%options);
 
     my $total = $pool->{usable_capacity_bytes};
     my $free = $pool->{available_bytes};
-    # Show the limit that is nearer.
+    # Show the pool's capacity or the tenant's quota, whichever will be reached first.
     my $quota = $tenant && $tenant->{quota}{bytes};
     if (defined $quota && $quota - $tenant->{bytes} < $free) {
         $total = $quota;
@@ -332,13 +340,15 @@ sub volume_size_info ($class, $scfg, $storeid, $volname, $timeout = undef, @) {
     return ($volume->{size_bytes}, 'raw', $volume->{data_bytes} // 0, undef, $ctime);
 }
 
-# A live migration from local storage makes new volumes at its destination. It mirrors disks into
-# those that the VM's start allocates, before that sets PVE_MIGRATED_FROM. This has their sockets
-# and disk ids.
+# The volumes that were created on this node for an incoming migration, as socket => disk id. A live
+# migration from local storage mirrors the disks into new volumes, which the VM's start allocates
+# before it sets PVE_MIGRATED_FROM. They have no client at the source, so they are attached
+# normally.
 my %made_here;
 
-# Another process imports the TPM's state and the cloud-init disk, and leaves this file. The next
-# attach of the volume, on whatever node, outdates it.
+# The marker file of a volume that was just imported. In such a migration, another process imports
+# the TPM's state and the cloud-init disk, so `%made_here` lacks them. The name has the attach
+# epoch, so the next attach of the volume on any node invalidates the marker.
 my sub import_marker ($volume) {
     return private_dir() . "/imported-$volume->{disk_id}-$volume->{attach_epoch}";
 }
@@ -347,7 +357,8 @@ sub alloc_image ($class, $storeid, $scfg, $vmid, $format, $name, $kib, @) {
     die "Ogee stores raw disks, not $format\n" if $format ne 'raw';
     $name ||= $class->find_free_diskname($storeid, $scfg, $vmid);
     die "the name '$name' must begin with vm-$vmid-\n" if $name !~ /\Avm-\Q$vmid\E-/;
-    # The size stays exact, also if it ends in half a KiB: QEMU mirrors only between equal sizes.
+    # Keep the size exact, even if it ends in half a KiB, because QEMU mirrors only between disks of
+    # equal size.
     my $bytes = checked(sprintf('%.0f', $kib * 1024));
     my @options = ('--size', "${bytes}B", '--pool', pool($scfg));
     push @options, '--encrypt', checked($scfg->{'ogee-key'}) if defined $scfg->{'ogee-key'};
@@ -376,7 +387,8 @@ sub create_base ($class, $storeid, $scfg, $volname, @) {
     die "$storeid:$volname is a template's disk already\n" if is_base($volname);
     my $base = $volname =~ s/\Avm-/base-/r;
     my $id = detach_everywhere($storeid, $scfg, $volname);
-    # An interrupted call may have left the snapshot, and the VM may have run since.
+    # Replace any existing snapshot: an interrupted call may have left it, and the VM may have run
+    # since.
     ogee([qw(snapshot rm), "$id\@" . BASE_SNAPSHOT], allow => [NOT_FOUND]);
     ogee([qw(snapshot create), "$id\@" . BASE_SNAPSHOT]);
     ogee([qw(volume rename), $id, ogee_name($scfg, $base)]);
@@ -397,7 +409,7 @@ my sub qmp (@command) { PVE::QemuServer::Monitor::mon_cmd(@command) }
 
 # The NBD clients of the volume in this node's QEMUs, each as {vmid, name}.
 my sub nodes_to_grow ($storeid, $scfg, $volname) {
-    # Not at the top: qemu-server loads the storage plugins.
+    # Load these late, because qemu-server itself loads the storage plugins.
     require PVE::QemuServer::Helpers;
     require PVE::QemuServer::Monitor;
     my $socket = socket_of($scfg, $volname);
@@ -406,7 +418,8 @@ my sub nodes_to_grow ($storeid, $scfg, $volname) {
         next if !PVE::QemuServer::Helpers::vm_running_locally($vmid);
         for my $node (qmp($vmid, 'query-named-block-nodes')->@*) {
             next if $node->{drv} ne 'nbd' || index($node->{file}, $socket) < 0;
-            # QEMU named this node itself, so it was opened by `path`, without a reconnect-delay.
+            # A generated node name means that QEMU opened the disk by its `path`, without a
+            # reconnect-delay, so it would not survive the reconnect that a resize needs.
             die "VM $vmid has a machine version below 10.0; shut it down to grow its disk\n"
                 if $node->{'node-name'} =~ /\A#/;
             push @nodes, { vmid => $vmid, name => $node->{'node-name'} };
@@ -418,12 +431,13 @@ my sub nodes_to_grow ($storeid, $scfg, $volname) {
 sub volume_resize ($class, $scfg, $storeid, $volname, $bytes, $running = 0, $snap = undef, @) {
     die "a template or snapshot cannot grow; grow a clone\n" if snapshot_to_read($volname, $snap);
     my @nodes = $running ? nodes_to_grow($storeid, $scfg, $volname) : ();
-    # The export would show the old size for a moment.
+    # End the export first, because it would show the old size for a moment.
     end_export(socket_of($scfg, $volname)) if !$running;
     ogee([qw(volume resize), ogee_name($scfg, $volname), '--size', checked($bytes) . 'B']);
 
-    # Proxmox sends block_resize next. NBD tells the size only to a new connection. The daemon
-    # closes the old one, but QEMU notices that only at an IO, and the guest may be idle.
+    # Proxmox sends block_resize next, so QEMU must know the new size by then. NBD reports the size
+    # only on a new connection. The daemon closes the old one, but QEMU notices that only at an IO,
+    # and the guest may be idle. So make QEMU read.
     for my $node (@nodes) {
         my ($vmid, $name) = $node->@{qw(vmid name)};
         my $has_grown = sub {
@@ -487,7 +501,8 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     my $lock = lock_exports(LOCK_SH) or die "cannot lock the exports: $!\n";
     # The daemon keeps an export that is still good, and replaces one that is not.
     my @attach = (qw(volume attach --nbd), ogee_name($scfg, $volname, $snap));
-    # Proxmox opens a TPM's state and a cloud-init disk beside their QEMU.
+    # The socket is shared, because Proxmox opens a TPM's state and a cloud-init disk from other
+    # processes as well as from QEMU.
     push @attach, '--socket', $socket, qw(--socket-mode 600 --shared);
     push @attach, '--owner', owner_of($volname), '--owner-id', owner_id($volname);
     return daemon([@attach, '--read-only']) && 1 if $snap;
@@ -496,15 +511,16 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
         $made_here{$socket} = $volume->{disk_id} if unlink import_marker($volume);
         if (($made_here{$socket} // '') ne $volume->{disk_id}) {
             return daemon([@attach, '--incoming']) && 1 if has_client($volume);
-            # The guest does not use this volume, even if its own disk once had this name. Without
-            # an export, a QEMU that needs one fails, and the guest stays at the source.
+            # The volume is not attached at the source, so the guest does not use it, even if its
+            # own disk once had this name. Create no export: a QEMU that needs one then fails, and
+            # the guest stays at the source.
             end_export($socket) or die "$storeid:$volname is in use on this node\n";
             warn "$storeid:$volname is not in use at the source, and stays inactive\n";
             return 1;
         }
     }
-    # The exports above end after five idle minutes. That does not suit this one: a restore
-    # activates all disks at once, and may reach the last after hours.
+    # The exports above end after five idle minutes. This one must not, because a restore activates
+    # all disks at once, and may reach the last one after hours.
     push @attach, '--until-detached';
     if (!daemon(\@attach, allow => [CONFLICT])) {
         my $volume = look_up($scfg, $volname);
@@ -518,19 +534,20 @@ sub activate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
 }
 
 sub deactivate_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
-    # Another task may be about to read the same snapshot. Its export ends by itself.
+    # Keep a snapshot's export, because another task may be about to read it. It ends by itself when
+    # it is idle.
     return 1 if snapshot_to_read($volname, $snap);
     poll(CLOSE_SECONDS, sub { end_export(socket_of($scfg, $volname)) })
         or warn "$storeid:$volname is in use, and stays active\n";
     return 1;
 }
 
-# swtpm needs a file. It is one more client of the export, so a TPM's state migrates like any disk,
-# and QEMU can read it for a backup.
+# Presents the volume as a file, which swtpm needs. The file is one more client of the NBD export,
+# so a TPM's state migrates like any disk, and QEMU can read it for a backup.
 sub map_volume ($class, $storeid, $scfg, $volname, $snap = undef, @) {
     my $socket = socket_of($scfg, $volname, $snap);
     my $file = file_of($socket);
-    # A forgotten file may have old data in the page cache.
+    # Remove a file that was left from earlier, because it may have stale data in the page cache.
     unmap($socket) or die "$storeid:$volname is in use on this node\n";
     $class->activate_volume($storeid, $scfg, $volname, $snap);
     IO::File->new($file, '>') or die "cannot create $file: $!\n";
@@ -580,7 +597,8 @@ my sub read_exactly ($stream, $length) {
     return $data;
 }
 
-# Not `ogee image import`: it would unpack a disk that begins like an archive.
+# This does not use `ogee image import`, which would unpack a disk whose content begins like an
+# archive.
 my sub fill_file ($path, $stream, $bytes) {
     open(my $file, '+<', $path) or die "cannot open $path: $!\n";
     my $step = 1 << 20;

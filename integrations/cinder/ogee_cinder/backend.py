@@ -17,14 +17,17 @@ from contextlib import suppress
 
 import ogee
 
-# Its value is the `name_id` of the volume's record.
+# The label that links a volume to Cinder's record. Its value is the record's `name_id`.
 LABEL = "cinder/volume"
-# What the volume was made from. Unlike its parent, this survives a move to another pool.
+# The label with the disk id of the volume's source. Unlike the volume's parent, it survives a move
+# to another pool.
 SOURCE_LABEL = "cinder/source"
 COPY_BYTES = 4 << 20
-# For gateways to follow a change. Cinder's API gives up on an attach after 60 s.
+# How long to wait for the gateways to apply a change. Cinder's API gives up on an attach after 60
+# s.
 GATEWAY_SECONDS = 45
-# Each wait for a move or an image takes one of eventlet's 20 threads. Attaches need the others.
+# The limit on concurrent pool moves, and on concurrent image copies. Each blocks one of eventlet's
+# 20 threads, and attaches need the rest.
 LONG_CALLS_MAX = 6
 
 
@@ -49,11 +52,12 @@ class Backend:
     def _by_id(self, look_up, disk_id):
         selector = self.client.resolve_disk(disk_id)
         if selector is None:
-            # It must not count as deleted or detached.
+            # Fail instead of returning None, or the volume would count as deleted or detached.
             raise LookupError(f"{disk_id} belongs to another cluster; check ogee_mds, or if it was "
                               "restored here, see: ogee volume adopt --help")
-        # A tenant is denied an id that is gone. An expired certificate is denied everything, and
-        # may be renewed between two calls.
+        # For a tenant, "denied" may mean that the id no longer exists. But an expired certificate
+        # is denied everything, so check the certificate. Try twice, because it may be renewed
+        # between two calls.
         for _ in range(2):
             try:
                 return unless_missing(look_up, selector)
@@ -67,11 +71,12 @@ class Backend:
         """The VolumeInfo of a record, or None if it is gone."""
         if volume.provider_id:
             found = self._by_id(self.client.volume, volume.provider_id)
-            # The record of a cached image begins with its source's id. If the clone fails, Cinder
-            # deletes that record, which must not delete the source.
+            # Check the label, because the record of a cached image starts out with its source's id.
+            # If the clone fails, Cinder deletes that record, which must not delete the source.
             if not found or may_belong(found, volume):
                 return found
-        # A volume keeps its name when another record takes it over.
+        # Check the label here too, because a volume keeps its name when another record takes it
+        # over.
         found = unless_missing(self.client.volume, self._path(volume))
         return found if found and may_belong(found, volume) else None
 
@@ -108,16 +113,18 @@ class Backend:
             earlier = self.client.volume(path)
             if not labels.items() <= earlier.labels.items():
                 raise
-            # That attempt may have run on another backend with this folder.
+            # The earlier attempt may have run on another backend that has the same folder but no
+            # key.
             self._check_key(earlier)
-            # For its image cache, Cinder begins each attempt with the size of the image.
+            # Never shrink: for its image cache, Cinder begins each attempt with the size of the
+            # image.
             size = max(size, earlier.size_bytes)
             self.retype(self.client.resize_volume(earlier, size), pool, limits)
             return earlier.disk_id
         try:
             self.retype(made, pool, limits)
         except Exception:
-            # Cinder may try another backend, and forget this one.
+            # Delete the volume, because Cinder may try another backend and forget this one.
             with suppress(ogee.Error):
                 self.client.delete_volume(made)
             raise
@@ -144,7 +151,7 @@ class Backend:
         """Grows a volume. Returns False if its hosts may not see that yet."""
         found = self.get(volume)
         self.client.resize_volume(found, max(size, found.size_bytes))
-        # os-brick asks the gateway for the size only once.
+        # Wait for the gateways to see the new size, because os-brick asks for it only once.
         with suppress(ogee.Error):
             export = unless_missing(self._wait_for_gateways, found)
             return not export or export.serving
@@ -199,11 +206,13 @@ class Backend:
         if not before or (alone and any(each.nqn != host for each in before.hosts)):
             self._release(found)
             before = None
-        # A live migration has two hosts. Cinder decides whether a second one may come.
+        # Always share the export, because a live migration has two hosts. Cinder decides whether a
+        # second host may attach.
         self.client.nvme_export(found, [host], shared=True, exist_ok=True, wait=False)
         export = self._wait_for_gateways(found)
         if not export.serving:
-            # Cinder forgets the connector of a failed attach, so no detach would follow.
+            # Undo the attach, because Cinder forgets the connector of a failed attach and would
+            # never detach it.
             if not before or all(each.nqn != host for each in before.hosts):
                 self.detach(volume, [host])
             why = export.problem or "see: ogee nvme gateway ls"
@@ -232,7 +241,8 @@ class Backend:
         export = found and unless_missing(self.client.nvme_export_info, found)
         if not export:
             if found and not found.attached:
-                # An earlier attempt may have ended the export while a copyset was down.
+                # Fence again, because an earlier attempt may have ended the export while a copyset
+                # was down.
                 self.client.detach_volume(found)
         elif hosts is None or all(each.nqn in hosts for each in export.hosts):
             self.client.nvme_unexport(export, force=True)
@@ -241,7 +251,8 @@ class Backend:
                 try:
                     self.client.nvme_change(export, disallow=[host])
                 except ogee.Error as error:
-                    # A forced detach ends an export, but Cinder keeps the other attachments.
+                    # A recorded host may be missing from the export, because a forced detach ends
+                    # the whole export while Cinder keeps the other attachments.
                     if error.kind != "invalid-argument" or host not in recorded:
                         raise
 
@@ -300,7 +311,7 @@ def leaving_hosts(connector, attached):
     field = "nqn" if connector.get("nqn") else "host"
     same = [each for each in attached if each.get(field) == connector.get(field)]
     if field == "host" and attached and not same:
-        # Cinder would forget an attachment whose host can still write.
+        # Refuse, or Cinder would forget an attachment whose host can still write.
         names = ", ".join(sorted({str(each.get("host")) for each in attached}))
         raise ValueError(f"the connector needs an nqn, or one of these as its host: {names}")
     if len(same) > 1:

@@ -32,7 +32,8 @@ OPTIONS = [
 ]
 cfg.CONF.register_opts(OPTIONS, group=configuration.SHARED_CONF_GROUP)
 
-# Otherwise the last detach could end an export that another host has just joined.
+# Serializes the changes of a volume's export. Otherwise the last detach could end an export that
+# another host has just joined.
 export_lock = coordination.synchronized("ogee-{volume.id}")
 
 
@@ -102,7 +103,8 @@ class OgeeDriver(driver.VolumeDriver):
         try:
             self._backend.check_access()
         except ogee.Error as error:
-            # Cinder would give up permanently, and after a power cut it may start before Ogee.
+            # Tolerate a cluster that is down. Cinder would give up permanently, and after a power
+            # cut it may start before Ogee.
             if error.kind not in ("unavailable", "outdated"):
                 raise
 
@@ -128,10 +130,11 @@ class OgeeDriver(driver.VolumeDriver):
             "driver_version": VERSION,
             "storage_protocol": constants.NVMEOF_TCP,
             "backend_state": "up" if location else "down",
-            # Servers on one host share its permission for a volume. With this, Nova does not
-            # detach one of them while it attaches another.
+            # All servers on one host share that host's access to a volume. This flag keeps Nova
+            # from detaching the volume from one of them while it attaches it to another.
             "shared_targets": True,
-            # Cinder would skip zeros also on top of old data, or of dm-crypt, which reads garbage.
+            # A sparse copy skips zeros. That would leave old data in place, and with dm-crypt the
+            # skipped ranges would read as garbage.
             "sparse_copy_volume": False,
             "pools": pools,
         }
@@ -173,7 +176,8 @@ class OgeeDriver(driver.VolumeDriver):
             return self._create(volume, self._backend.get(src_vref))
         except ogee.Error as error:
             if error.kind == "limit":
-                # Each clone holds a hidden snapshot. This makes Cinder renew a cached image.
+                # Each clone holds a hidden snapshot of its source, and those are limited. This
+                # exception makes Cinder replace the cached image.
                 raise exception.SnapshotLimitReached(reason(error)) from error
             raise
 
@@ -188,7 +192,7 @@ class OgeeDriver(driver.VolumeDriver):
     @translated
     def extend_volume(self, volume, new_size):
         if not self._backend.extend(volume, new_size * GIB):
-            # Cinder logs this one, and keeps the new size.
+            # Cinder only logs this exception, and still records the new size.
             raise exception.TargetUpdateFailed(volume_id=volume.id)
 
     @translated
@@ -240,7 +244,8 @@ class OgeeDriver(driver.VolumeDriver):
     def validate_connector(self, connector):
         if not connector.get("nqn"):
             raise exception.InvalidConnectorException(missing="nqn; install nvme-cli on the host")
-        # os-brick would connect to one gateway, and the disk would stop with it.
+        # Without multipath, os-brick would connect to only one gateway, and the disk would stop
+        # when that gateway does.
         if connector.get("multipath") is False:
             raise exception.InvalidConnectorException(
                 missing="multipath; set volume_use_multipath in nova.conf, or "
@@ -263,7 +268,7 @@ class OgeeDriver(driver.VolumeDriver):
     def initialize_connection(self, volume, connector, **kwargs):
         self.validate_connector(connector)
         states = [each.attach_status for each in attachments_of(volume)]
-        # cinder-backup records no attachment.
+        # cinder-backup records no attachment, so recognise its restore by the volume's status.
         alone = states == ["reserved"] or (not states and volume.status == "restoring-backup")
         data = self._backend.attach(volume, connector["nqn"], alone)
         return {"driver_volume_type": "nvmeof", "data": data}
