@@ -17,7 +17,7 @@ pub(crate) fn guarded(body: impl FnOnce() -> Result<c_int>) -> c_int {
 
 /// Keeps the message, and returns the negative errno.
 pub(crate) fn report(error: &Error) -> c_int {
-    // A thread that is ending has no place for it.
+    // This fails only in a thread that is exiting, whose thread-local storage is gone.
     let _ = LAST_ERROR.try_with(|last| last.replace(c_string(&error.to_string())));
     -match error.kind() {
         ErrorKind::NotFound => libc::ENOENT,

@@ -30,7 +30,7 @@ struct Signal {
 impl Wake for Signal {
     fn wake(self: Arc<Self>) {
         if !self.is_set.swap(true, Ordering::SeqCst) {
-            // This fails only if the counter is full, and then it is readable.
+            // This fails only if the counter is full, and then the eventfd is readable anyway.
             let _ = rustix::io::write(&self.descriptor, &1_u64.to_ne_bytes());
         }
     }
@@ -64,7 +64,8 @@ impl ogee_queue {
     ) -> Result<c_int> {
         self.check_process()?;
         let mut io = io.map(move |result| (tag, result)).boxed();
-        // With the lock, nobody can take the signal for this IO before it is in the set.
+        // Poll under the lock, so that no other thread can clear the wakeup for this IO before the
+        // IO is in the set.
         let in_flight = self.in_flight.lock();
         if let Poll::Ready(ended) = io.poll_unpin(&mut Context::from_waker(&self.waker)) {
             io = std::future::ready(ended).boxed();
@@ -106,7 +107,8 @@ pub unsafe extern "C" fn ogee_queue_new(queue: Option<&mut *mut ogee_queue>) -> 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_queue_free(queue: Option<Box<ogee_queue>>) -> c_int {
     guarded(|| {
-        // In a child of `fork`, the IOs belong to threads that do not exist.
+        // In a child of `fork`, leak the queue, because its IOs belong to threads that do not exist
+        // there.
         std::mem::forget(queue.filter(|queue| queue.check_process().is_err()));
         Ok(0)
     })

@@ -1,4 +1,4 @@
-//! Lends results to the callbacks of C.
+//! Passes results to C callbacks, as pointers that are valid only during the callback.
 
 use crate::border::{c_string, given};
 use ogee_sdk::{Labels, Result};
