@@ -33,7 +33,8 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum ClientAnswer {
     Held(HoldAnswer),
-    /// The client is in doubt. It learns the outcome when this sender is dropped.
+    /// The client has confirmed its hold, and does no IO until it knows whether the switch has
+    /// happened. It is told when this sender is dropped.
     Confirmed(oneshot::Sender<()>),
 }
 

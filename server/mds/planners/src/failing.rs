@@ -13,8 +13,9 @@ use ogee_mds_machine::chunkservers::rows::DiskRow;
 use ogee_mds_machine::placement::rows::OutReason;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Why a disk should be drained, if it should. Flapping, and a fault beside which the daemon
-/// `runs`, must last for `timeout_ms`. A disk without a daemon is given up for its silence.
+/// Why a disk should be drained, if it should. Flapping must have lasted for `timeout_ms`, and so
+/// must a fault while the daemon `runs`. A disk whose daemon is down is not handled here: it is
+/// marked out when its heartbeats stop.
 pub fn reason_to_drain(
     row: &DiskRow,
     runs: bool,
@@ -58,12 +59,14 @@ impl ClusterView {
             |id: ChunkserverId| self.drives.of(id).iter().all(|it| !unhealthy.contains(it));
         let well = pool().filter(|(id, disk)| disk.up && !disk.out && is_well(**id));
         let mut rooms: BTreeMap<_, _> = well.map(|(id, disk)| (*id, disk.room)).collect();
-        // Those that are drained already count too, or one cause could drain disk after disk.
+        // Count the disks that are already drained as failing too. Otherwise a common cause could
+        // drain one disk after another.
         let in_use = pool().filter(|(id, disk)| !disk.out || self.failing.contains(*id)).count();
         if 2 * rooms.len() < in_use && in_use > drive.len() {
             return Some(DrainObstacle::MostDisksUnwell);
         }
-        // A drain that is stuck has no moves, and must not hold up this one.
+        // Detect another drain by its running moves, so that a drain that is stuck does not hold up
+        // this one.
         for (copyset, row) in self.copysets.iter().filter(|(_, row)| Some(row.pool) == own.pool) {
             let removed = self.moves.get(copyset).and_then(|moving| moving.removed);
             if let Some(leaving) = self.to_replace(row).find(|r| Some(r.replica) == removed)

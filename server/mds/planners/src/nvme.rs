@@ -9,7 +9,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// A gateway reports each second. After a gap of this length, it must prove itself again.
+/// A gateway reports every second. A gap of this length restarts the time for which it has reported
+/// steadily.
 pub const REPORT_GAP: Duration = Duration::from_secs(3);
 /// A gateway that is silent for this long is down.
 pub const SILENCE: Duration = Duration::from_secs(4);
@@ -67,7 +68,7 @@ pub enum HolderState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Awaited {
     Size,
-    /// That a removed host writes no more.
+    /// That no write of a removed host can be applied any more.
     Drain,
 }
 
@@ -139,7 +140,8 @@ pub fn hand_over(
     if own.is_down {
         let must_fence = *awaited == Some(Awaited::Drain);
         let is_fit = |path: &PathFacts| {
-            // If the leader has missed both, it may itself have been away.
+            // Require a successor that has reported steadily. If the MDS leader has missed the
+            // reports of both gateways, it may have been cut off itself.
             path.heard_for >= Some(REPORT_GAP)
                 && (!is_heard_elsewhere || (has_all_hosts(path) && !path.hosts.is_empty()))
         };
@@ -147,7 +149,7 @@ pub fn hand_over(
             .or_else(|| must_fence.then(|| (Reason::Unreachable, best(&|_| true))))
             .or_else(|| to_other(Reason::Unheard, true, &|path| !path.hosts.is_empty()));
     }
-    // What follows rests on a fresh report.
+    // The remaining reasons need a recent report from the owner.
     own.heard_for?;
     let has_more_hosts =
         |path: &PathFacts| has_all_hosts(path) && path.hosts.len() > own.hosts.len();

@@ -15,7 +15,7 @@ use ogee_network::per_identity::PerIdentity;
 use ogee_proto::access::{Principal, Role};
 use tokio::sync::{Mutex, Semaphore};
 
-/// Ordinary calls in the queue. The others wait in front of it.
+/// The most ordinary calls that may be in the queue. Further ones wait to enter it.
 const ORDINARY_MAX: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(crate) enum Priority {
 pub(crate) struct Admission {
     queue: Mutex<()>,
     ordinary: Semaphore,
-    /// Only the first call of each line joins the queue.
+    /// A waiting line for each caller. Only the first call of each line joins the queue.
     lines: PerIdentity<Mutex<()>>,
 }
 
@@ -42,7 +42,8 @@ impl Admission {
         }
     }
 
-    /// The first turn of a call. A tenant has one line, but each host has its own for heartbeats.
+    /// Waits for the first turn of a call. All calls of a tenant share one line, but each host has
+    /// its own line for heartbeats.
     pub(crate) async fn turn_of(&self, who: Option<&Principal>, priority: Priority) {
         let Some(who) = who.filter(|who| who.role != Role::Storage) else {
             return self.turn(priority).await;

@@ -73,7 +73,8 @@ struct CallPermit {
     _held: Arc<()>,
 }
 
-/// HTTP/2 keeps this until the client has made room for it, also after the body has ended.
+/// Reply data that holds its call's permit. HTTP/2 buffers the data until the client has room for
+/// it, which may be after the body has ended.
 struct CountedBytes {
     bytes: Bytes,
     _permit: Arc<CallPermit>,
@@ -103,7 +104,8 @@ where
         if peer.certificate.is_none() || role == Some(Role::Storage) {
             return Box::pin(self.inner.call(request));
         }
-        // The console calls for all its users. Nobody else may choose whom a call is charged to.
+        // The console calls on behalf of its users, so count the call against the user that it
+        // names. Only trusted roles may do that.
         let is_trusted = role.is_some_and(Role::is_trusted);
         let token = request.headers().get(PRINCIPAL_METADATA).filter(|_| is_trusted);
         let who = token.and_then(|who| who.to_str().ok()).map_or(peer.to_string(), Into::into);

@@ -24,7 +24,8 @@ use std::time::Duration;
 
 /// A disk that was drained for flapping is used again after this long without an interruption.
 const PROBATION_MS: u64 = 3_600_000;
-/// No drain begins so soon after another, whose moves may not show yet.
+/// The minimum time between the starts of two drains, because the first one's moves may not be
+/// visible yet.
 const DRAINS_APART_MS: u64 = 10_000;
 const TEXT_BYTES_MAX: usize = 1024;
 const DRIVES_MAX: usize = 32;
@@ -45,7 +46,9 @@ impl DiskRecords {
         let mut id = ChunkserverId(r.chunkserver);
         let holder = self.core.read(|tx| identity::of(tx, id))?.incarnation;
         if holder == 0 || holder != r.incarnation {
-            // A disk that cannot be read does not know its id. A replacement has the higher one.
+            // Find the chunkserver by its address, because a process that cannot read its disk does
+            // not know its id. If a disk was replaced at that address, the new one has the higher
+            // id.
             let rows = self.core.rows::<ChunkserverRow>()?.into_iter();
             let here = rows.filter(|(_, row)| row.addr == r.addr).map(|(other, _)| other);
             match here.max_by_key(|other| (*other == id, *other)) {
@@ -124,7 +127,8 @@ impl DiskRecords {
     }
 }
 
-/// The texts come from firmware and file names, and reach the operator's terminal.
+/// Sanitizes a report's texts, because they come from firmware and file names, and reach the
+/// operator's terminal.
 fn make_printable(report: &mut mds::DiskReport) {
     let mut texts = vec![&mut report.addr];
     texts.extend(report.fault.as_mut().map(|fault| &mut fault.text));

@@ -24,7 +24,8 @@ use ogee_raft::Members;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Each save is a batch, which the next one records. So an image shows once it is twice this old.
+/// How often the marks are saved. Each save adds a batch to the log, which the next save records.
+/// So even in an idle cluster, an image is detected once it is twice this old.
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 
 fn is_older(log: &LogMark, saved: &NodeMark) -> bool {

@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A client that closes its last volume sends no last report.
+/// How long a report is kept. It must expire, because a client that closes its last volume sends no
+/// final report.
 const FORGET_AFTER: Duration = Duration::from_secs(4);
 /// Volumes in a page, and in one client's report.
 const VOLUMES_MAX: usize = 2000;

@@ -61,7 +61,7 @@ const REPORTED_MAX: usize = 1024;
 const PROBED_MAX: usize = 64;
 /// A status lists the ranges of at most this many volumes and snapshots for each problem.
 const UNREADABLE_LISTED_MAX: usize = 512;
-/// The search for the readers of bad pages takes at most one part in this many of the time.
+/// The search for the volumes that read bad pages takes at most 1/N of the leader's time.
 const SEARCH_SHARE: u32 = 20;
 /// The MDS keeps at most this many volumes with failed reads, or failing jobs, of one report.
 const FAILURES_MAX: usize = 32;
@@ -78,7 +78,8 @@ struct VolumeInventory {
     /// Volumes with chunks in lost copysets.
     with_losses: Vec<u64>,
     lost: BTreeSet<CopysetId>,
-    /// Whether a layer has chunks in `lost`. That takes long to find, and new segments avoid them.
+    /// Caches whether a layer has chunks in `lost`. That is slow to compute, and it stays valid
+    /// because new segments avoid lost copysets.
     is_hit: HashMap<LayerId, bool>,
 }
 
@@ -301,7 +302,8 @@ impl ClusterHealth {
         Ok(facts)
     }
 
-    /// A tenant that does not renew its certificate puts nobody else at risk.
+    /// The certificates in use whose expiry concerns the caller. Those of other tenants are left
+    /// out, because a tenant that does not renew puts nobody else at risk.
     fn trusted_certificates(&self) -> BTreeMap<Principal, mds::CertificateLife> {
         let caller = Caller::current();
         let mut all = self.members.certificates_in_use();
@@ -329,7 +331,8 @@ impl ClusterHealth {
         };
         let mut tenants = HashMap::new();
         for heard in reports {
-            // A tenant must not hide the silence of another's client by using its id.
+            // Ignore a tenant's report that uses the id of somebody else's client. It could
+            // otherwise hide that this client is silent.
             if heard.tenant.is_some()
                 && let Some(writer) = clients.get(&heard.report.client)
                 && writer_tenants(writer)?.iter().any(|tenant| *tenant != heard.tenant)
@@ -349,7 +352,8 @@ impl ClusterHealth {
             client.lossy_links = report.lossy_links;
             client.reached = report.reached;
         }
-        // Exports have problems of their own, and a detach would be the wrong advice.
+        // Do not report a silent client for exported volumes. Exports report their own problems,
+        // and a detach would be the wrong advice.
         let nvme = self.core.shared.nvme();
         let exports = nvme.exports.values().filter(|row| row.snapshot.is_none());
         let exported = BTreeSet::from_iter(exports.map(|row| row.volume.0));
@@ -380,7 +384,7 @@ impl ClusterHealth {
         r.waiting.truncate(REPORTED_MAX);
         bound_failed_reads(&mut r.failed_reads);
         r.broken_links.truncate(REPORTED_MAX);
-        // These reach the operator's terminal and the history.
+        // Validate the addresses, because they reach the operator's terminal and the event history.
         let is_plain =
             |addr: &str| addr.len() <= ADDR_BYTES_MAX && addr.bytes().all(|b| b.is_ascii_graphic());
         r.broken_links.retain(|link| is_plain(&link.addr) && is_plain(&link.relay));
@@ -433,7 +437,8 @@ impl ClusterHealth {
         let caller = Caller::current();
         let is_own = |id| self.core.read(|tx| caller.sees(tx, VolumeId(id))).unwrap_or(false);
         if caller.limited().is_some() {
-            // These are about the volumes of all. A tenant's own are in its summary.
+            // Hide the problems that concern everybody's volumes. A tenant finds its own in its
+            // summary.
             let kinds = [
                 mds::ProblemKind::TenantClientTrouble,
                 mds::ProblemKind::IdentityAtLimit,
@@ -575,7 +580,8 @@ impl ClusterHealth {
         let mut reply = verdict(self.objections(&r).await?, &skip);
         let skips_all = mds::StopCheck::ALL.iter().all(|check| skip.contains(check));
         if reply.objections.is_empty() && !skips_all {
-            // A client does not notice a broken link to a follower by itself.
+            // Make the clients probe their links, because a client does not notice a broken link to
+            // a follower by itself.
             self.memory.probe_round.store(rng::nonzero_u64(), Ordering::Relaxed);
             tokio::time::sleep(OBSERVATION).await;
             reply = verdict(self.objections(&r).await?, &skip);
@@ -633,7 +639,8 @@ impl ClusterHealth {
                 self.core.row::<OpenProblemsRow>(&())?.unwrap_or_default().problems;
             return Ok(());
         }
-        // A tenant could make these come and go until the history has nothing else.
+        // Do not record these, because a tenant could make them come and go until they displace all
+        // other events.
         let unrecorded = [ProblemKind::TenantClientTrouble, ProblemKind::IdentityAtLimit];
         let problems = problems.into_iter().filter(|p| !unrecorded.contains(&p.kind));
         let mut problems: Vec<RecordedProblem> = problems.map(Into::into).collect();
@@ -651,7 +658,8 @@ impl ClusterHealth {
     }
 
     pub(crate) async fn record_deletion(&self, r: mds::Deletion) -> Result<mds::Empty> {
-        // It reaches the operator's terminal. A refusal would stop the retention permanently.
+        // Sanitize the text, because it reaches the operator's terminal. Do not refuse it, because
+        // that would stop the caller's retention permanently.
         let text = &r.text[..r.text.floor_char_boundary(DELETION_TEXT_BYTES_MAX)];
         let deletion = RecordedDeletion::new(r.kind(), text.replace(char::is_control, " "));
         self.core.propose(Command::RecordDeletion(deletion)).await?;
@@ -686,7 +694,8 @@ impl ClusterHealth {
     }
 }
 
-/// Every status works through the failed reads of all clients, so each may have only a few.
+/// Limits the failed reads in one client's report, because every status call processes those of all
+/// clients.
 fn bound_failed_reads(all: &mut Vec<mds::FailedReads>) {
     let mut merged: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for reads in all.drain(..).take(FAILURES_MAX) {

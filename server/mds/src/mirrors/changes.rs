@@ -32,18 +32,20 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 const GROUPS_PER_COMMAND: usize = 32;
-/// Replies that wait for a retry. Only the first reply knows what a forced promotion has lost.
+/// How many replies are kept for retries. They cannot be recomputed, because only the first reply
+/// knows what a forced promotion has lost.
 const REPLIES_KEPT: usize = 16;
 /// What a verification waits for.
 const COMPARISON: &str = "the comparison with the other site";
 
 /// What an action means for one volume.
 enum Verdict {
-    /// With a point, only if that is still its newest.
+    /// Change the volume. If a point is given, do so only if that is still its newest point.
     Change(Option<u64>),
-    /// It is as the action would leave it, for this reason.
+    /// The volume is already in the state that the action would produce, for this reason.
     Skip(&'static str),
-    /// The action is not for this volume. That is an error if it is for no other either.
+    /// The action does not apply to this volume. That is an error only if it applies to no selected
+    /// volume.
     Unfit(MirrorRefusal),
     Wait(String),
 }
@@ -88,7 +90,8 @@ impl Case<'_> {
             (Resync, Secondary) if row.verification.known.bytes == 0 && !request.force => {
                 Verdict::Skip("it is a secondary already, and is not known to differ")
             }
-            // The sync that an earlier resync has allowed may be under way as a copy of changes.
+            // Wait, because the incremental sync that an earlier resync has allowed may still be
+            // running.
             (Resync, Demoted) if row.may_be_replaced && request.force => self.waits_for_sync(link),
             (Resync, Demoted) if row.may_be_replaced => Verdict::Skip("it is resynced already"),
             (Resync, Primary) => Verdict::Unfit(MirrorRefusal::IsPrimary { path }),
@@ -111,7 +114,8 @@ impl Case<'_> {
         let since = request.since_unix_ms;
         let as_of = shown.as_of_unix_ms.map(|then| self.peer.clock.mirror_ms(then));
         let is_current = as_of.is_some_and(|as_of| as_of >= since) && !row.needs_full_copy;
-        // What is known of the peer may be from before an admin has repaired it.
+        // Trust only a catalog that was fetched after the request. An older one may be from before
+        // an admin repaired the peer.
         let is_known = link.fetched.as_ref().is_some_and(|(asked, _)| *asked > since);
         match shown.state() {
             _ if request.dry_run => return Ok(Verdict::Change(None)),
@@ -196,7 +200,8 @@ impl Case<'_> {
         }
         if !is_downstream(row, entry) {
             let why = refusal(format!("was not handed over by {name}, which may be promoted too"));
-            // One that never failed over must not drive an admin to force the failback of the rest.
+            // Only skip a volume that never failed over. An error would push the admin to force the
+            // failback of all the others.
             let has_stayed = entry.role() == mds::MirrorRole::Secondary;
             return if has_stayed { Ok(Verdict::Unfit(why)) } else { Err(why) };
         }
@@ -216,8 +221,9 @@ impl Case<'_> {
 
 type Groups = BTreeMap<(PeerId, u64), MirrorRows>;
 
-/// Whether a mirror has ended, and its last sync has no volume that is named or still mirrored.
-/// Its data may be months old, and a promotion would bring a deleted volume back at both sites.
+/// Whether a mirror has ended, and so have those of all volumes that share its last sync, none of
+/// which the admin has named. Its data may be months old, and a promotion would bring a deleted
+/// volume back at both sites.
 fn is_left_over(row: &MirrorRow, group: &MirrorRows, selection: &Selection) -> bool {
     let mut sync = group.iter().filter(|(_, member)| member.current() == row.current());
     sync.all(|(id, member)| member.has_ended && !selection.volumes.contains(id))
@@ -299,7 +305,8 @@ impl MirrorChanges {
         }
         let mut changed = vec![];
         let mut unfit = vec![];
-        // An attacker at the source may have ended them all. The admin then means them all.
+        // If all selected mirrors have ended, none counts as left over. An attacker at the source
+        // may have ended them, and the admin then means all of them.
         let have_all_ended = groups.values().flatten().all(|(_, row)| row.has_ended);
         for ((peer, _), rows) in &groups {
             tokio::task::consume_budget().await;
@@ -308,7 +315,8 @@ impl MirrorChanges {
             for &(volume, ref row) in rows {
                 let shown = self.mirror_views.described(&facts, volume, row)?;
                 let mut shown = shown.ok_or(MirrorRefusal::Changed)?;
-                // Without asking the peer again, nobody may promise that nothing is lost.
+                // A forced action does not ask the peer again, so it must not report a clean
+                // handover, which promises that no writes are lost.
                 if request.force && shown.state() == MirrorState::HandedOver {
                     shown.set_state(MirrorState::Ok);
                 }
@@ -377,7 +385,8 @@ impl MirrorChanges {
         }
         for ((peer, group), rows) in groups.iter_mut().filter(|_| action != MirrorAction::Stop) {
             let mut members = self.core.read(|tx| mirrors::members(tx, *peer, *group))?;
-            // A disk that the source has deleted belongs only to those of its last sync.
+            // A volume whose mirror has ended, as when the source has deleted it, is included only
+            // with the volumes that share its last sync.
             members.retain(|(id, member)| {
                 rows.iter().any(|(selected, row)| {
                     selected == id
@@ -390,8 +399,9 @@ impl MirrorChanges {
         Ok(groups)
     }
 
-    /// Describes a volume that belongs to the selection at the source, but not yet here. Its path
-    /// is not known here, so a wide selection waits for all volumes that are on their way.
+    /// Describes a volume that the action must wait for, because it belongs to the selection at the
+    /// source but has not arrived here. Returns "" if there is none. Its path is not known here, so
+    /// a selection that is not by name waits for all volumes that are on their way.
     fn newcomer(&self, groups: &Groups, selection: &Selection, is_sync: bool) -> Result<String> {
         let mut disks: BTreeMap<PeerId, Vec<_>> = BTreeMap::new();
         for (_, row) in groups.values().flatten().filter(|(_, row)| row.is_secondary()) {
@@ -538,7 +548,8 @@ impl MirrorChanges {
     ) -> Result<()> {
         let mut commands: Vec<(RequestId, Command)> = vec![];
         for groups in groups.chunks(GROUPS_PER_COMMAND) {
-            // A retry at another leader finds the commands that are done by their first volumes.
+            // Derive each command's request id from its first volume, so that a retry at another
+            // leader recognises the commands that were already applied.
             let first = u128::from(groups[0].members[0].volume.0);
             let request = id.map(|id| (u128::from_be_bytes(id) ^ (first << 64)).to_be_bytes());
             let groups = groups.to_vec();

@@ -30,7 +30,7 @@ pub(super) struct PeerLink {
     pub(super) catalog: Option<Arc<PeerCatalog>>,
     /// When that came, or else when this leader first looked at the peer.
     pub(super) heard: Instant,
-    /// What our worker's last exchange brought, and a time before it began.
+    /// The result of our worker's last catalog exchange, and a time before that exchange began.
     pub(super) fetched: Option<(u64, Result<Arc<PeerCatalog>, String>)>,
     pub(super) groups: BTreeMap<u64, GroupMemory>,
     /// Groups whose syncs are due, most overdue first.
@@ -186,7 +186,8 @@ impl PeerLink {
     /// The time that the secondary's next sync must reach, for the catalog; 0 if nobody waits.
     pub(super) fn wanted_sync_ms(&self, clock: &MirrorClockRow, row: &MirrorRow) -> u64 {
         let offered = self.entry(row).map_or(0, |entry| entry.offer_unix_ms);
-        // The secondary quotes a time from before our clock went back. Only a new sync replaces it.
+        // The secondary reports a time from before our clock went back. Ask for a new sync, because
+        // nothing else replaces that time.
         if offered > now_ms(clock) || (1..=clock.unknown_until_ms).contains(&offered) {
             return u64::MAX;
         }
@@ -329,7 +330,8 @@ impl PeerLink {
         let allowed = GRACE + 3 * Duration::from_secs(row.terms.interval_seconds.into());
         let as_of = self.as_of_ms(&peer.clock, row);
         let lag = as_of.map(|then| now_ms(&peer.clock).saturating_sub(then));
-        // The rows of an idle primary do not show that the secondary is current.
+        // Without a catalog, the rows of an idle primary cannot tell whether the secondary is
+        // current.
         let is_known = row.is_secondary() || self.catalog.is_some() || has_lasted;
         let state = match lag.map(Duration::from_millis) {
             _ if is_paused => State::Paused,

@@ -40,7 +40,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// More would leave no room for the syncs of volumes that are already protected.
+/// The most initial full copies that run at once. More would leave no room for the syncs of volumes
+/// that are already protected.
 const FIRST_COPIES_MAX: usize = 4;
 /// After this many attempts without progress, a sync is given up for a newer one.
 const ATTEMPTS_MAX: u32 = 16;
@@ -50,9 +51,11 @@ const BACKOFF_SECONDS_MAX: u32 = 15;
 const ITEMS_MAX: usize = 64;
 /// How often a primary in a conflict is compared again.
 const RECHECK_MS: u64 = 5000;
-/// How long an expired sync stays for somebody who has opened the secondary itself.
+/// How long an expired sync is kept for a client that has opened the secondary and is reading that
+/// sync.
 const READER_HOLD: Duration = Duration::from_secs(6 * 3600);
-/// Each expiry is a merge on the disks, and too many of those would hold up the next sync.
+/// The most syncs of one volume that expire at a time. Each expiry causes a merge on the disks, and
+/// too many merges would hold up the next sync.
 const EXPIRIES_PER_VOLUME: usize = 3;
 /// The pause between two passes of [`Secondaries::expire_without_syncs`] while there is more to do.
 const EXPIRY_PAUSE: Duration = Duration::from_secs(2);
@@ -312,7 +315,8 @@ impl Secondaries {
         // Large catalogs are exchanged less often.
         let mut wait_ms = (1000 + 2 * rows.len() as u64).min(10_000);
         self.mirror_views.with_link(peer, |link| {
-            // The group 0 tells a peer that can reach us why we cannot reach it.
+            // Record the failure under group 0, which stands for all groups. A peer that can reach
+            // us then learns why we cannot reach it.
             match &fetched {
                 Err(why) => link.groups.entry(0).or_default().fail(why.clone()),
                 Ok(catalog) => {
@@ -433,7 +437,9 @@ impl Secondaries {
                 point: offer.point,
                 unix_ms,
                 offer_unix_ms: offer.unix_ms,
-                // Admins pick a sync from before an attack by its name, so the source has no say.
+                // Use this site's clock for the date in the snapshot's name. After an attack on the
+                // source, admins pick an earlier sync by that name, so the source must not control
+                // it.
                 date: date(self.mirror_views.clock()?.unix_ms(request.unix_ms)),
             },
             volumes: untrusted::volumes(offer)?,
@@ -471,7 +477,7 @@ impl Secondaries {
         })
     }
 
-    /// Tells the client that a command has just taken a volume from.
+    /// Notifies the client, if any, from which a command has just taken the volume.
     pub(super) fn dismiss(&self, id: VolumeId) -> Result<()> {
         if let Some(row) = self.core.row::<VolumeRow>(&id)? {
             let ended = row.attached.map_or(row.epoch, |new| AttachEpoch(new.epoch.0 - 1));
@@ -596,7 +602,7 @@ impl Secondaries {
         Ok(())
     }
 
-    /// Somebody has opened a secondary, and got this sync.
+    /// Records that a client has opened a secondary, and is reading this sync.
     pub(crate) fn note_reader(&self, sync: VolumeSnapshotId) {
         self.memory.lock().readers.insert(sync, clock::now());
     }

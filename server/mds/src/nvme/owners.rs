@@ -28,11 +28,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Each appointment orders a fence in all copysets of its volume.
+/// The most appointments in one command. Each orders a fence in all copysets of its volume.
 const APPOINTMENTS_PER_COMMAND: usize = 32;
-/// Exports that nobody waits for are appointed only until so many are attaching.
+/// Exports that nobody waits for get an owner only while fewer than this many are attaching.
 const ATTACHING_MAX: usize = 128;
-/// But each round appoints this many of them, because those attaches may be stuck.
+/// Each run of the job still appoints owners for this many of them, because the pending attaches
+/// may be stuck.
 const IDLE_PER_ROUND_MIN: usize = 8;
 /// The least time between two hand-overs for balance.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(5);
@@ -45,8 +46,9 @@ const WAIT_STEP: Duration = Duration::from_millis(50);
 struct PendingHandOver {
     from: Option<NvmeOwner>,
     reason: HandOverReason,
-    /// The earlier attaches that the owner has yet to finish. Each one that ends renews `since`.
-    /// Otherwise the tail of a long line would move from gateway to gateway.
+    /// The number of earlier attaches that the owner has yet to finish. Each one that finishes
+    /// resets `since`. Otherwise the exports at the end of a long queue would move from gateway to
+    /// gateway.
     ahead: usize,
     since: Instant,
 }
@@ -152,7 +154,7 @@ impl NvmeOwners {
         false
     }
 
-    /// The job.
+    /// One run of the background job.
     pub(crate) async fn tend(&self) -> Result<()> {
         for command in
             self.view(|view| Vec::from_iter(view.exports().filter_map(|it| self.confirm(&it))))
@@ -276,7 +278,8 @@ impl NvmeOwners {
         hand_over(owner.as_ref(), &Vec::from_iter(export.gateways().map(facts)))
     }
 
-    /// Whether a successor that cannot fence would be no better, and nobody waits for a fence.
+    /// Whether the present owner may stay when a successor could not fence the volume's copysets.
+    /// It may if the successor would be no better, and nobody waits for a fence.
     fn may_stay(
         &self,
         export: &ExportView<'_>,
@@ -297,7 +300,8 @@ impl NvmeOwners {
             }
     }
 
-    /// A successor serves nothing until it has fenced all copysets of the volume.
+    /// Whether a successor could fence all copysets of the volume now. It serves nothing until it
+    /// has.
     fn can_fence(&self, export: &NvmeExportRow) -> bool {
         let volume = self.core.row::<VolumeRow>(&export.volume).ok().flatten();
         volume.is_some_and(|row| self.takeovers.require_fencing(&row.name, &row).is_ok())
@@ -383,7 +387,8 @@ impl NvmeOwners {
                 row.tenant().is_none() && stops(row)
             };
             let stays = |gateway| !stops(gateway) && export.path_facts(gateway).is_sound();
-            // A tenant must not block a stop by using only one path.
+            // Skip a tenant's export that is pinned or has another sound gateway. A tenant must not
+            // be able to block a stop by using only one path.
             if export.row.tenant.is_some() && (export.row.is_pinned || export.gateways().any(stays))
             {
                 return false;
@@ -398,7 +403,8 @@ impl NvmeOwners {
         })
     }
 
-    /// Ends the doubt about a recovered export, if its gateways can.
+    /// The command that confirms an export whose state is in doubt after a metadata recovery, if
+    /// its gateways' reports allow that.
     fn confirm(&self, export: &ExportView<'_>) -> Option<NvmeCommand> {
         let row = export.row;
         if !row.is_in_doubt || !export.is_freshly_reported() {
@@ -410,7 +416,8 @@ impl NvmeOwners {
             if active().next().is_none() && export.gateways().all(has_told_all) {
                 return Some(NvmeCommand::Confirm(export.id, [].into()));
             }
-            // A former owner may still say "active". Only the present writer has a stream.
+            // A former owner may still report "active". Identify the present one by its attach
+            // stream.
             let epoch = self.core.row::<VolumeRow>(&row.volume).ok()??.attached?.epoch;
             let is_watched = self.clients.is_connected(row.volume, epoch);
             let writer = self.clients.client(row.volume).filter(|_| is_watched)?;
@@ -418,7 +425,8 @@ impl NvmeOwners {
         } else {
             export.active_state()?
         };
-        // If the recovery has lost a resize or a host, its spec would shrink or take the disk.
+        // Do not confirm if the recovery has lost a resize or an allowed host. The recovered spec
+        // would shrink the disk, or take it from that host.
         let is_known = |id: &u64| row.hosts.values().any(|host| host.id == *id);
         (state.size_bytes <= row.size_bytes && state.allowed.iter().all(is_known))
             .then(|| NvmeCommand::Confirm(export.id, state.allowed.iter().copied().collect()))

@@ -38,7 +38,8 @@ impl PoolRoom {
     fn room_bytes(&self, tx: &Tx<'_>, pool: &PoolRow) -> Step<u64> {
         let mut disks = vec![];
         for (id, row) in topology::chunkservers_of(tx, &pool.name)? {
-            // A new leader must not fail moves for the disks that it has yet to hear.
+            // A disk that has not reported yet counts as empty, so that a new leader does not fail
+            // moves for lack of reports.
             let vitals = self.live.vitals(id).0.filter(|v| v.capacity_bytes > 0);
             let file_system_id = vitals.as_ref().map_or(0, |v| v.file_system.id);
             let (free_bytes, reserve_bytes) =

@@ -36,11 +36,12 @@ use std::time::Duration;
 /// Volumes in one page of a listing, and how many the MDS reads to find them.
 const LISTED_MAX: usize = 512;
 const SEARCHED_MAX: usize = 8192;
-/// The inventory takes at most one part in this many of the time.
+/// Building the inventory takes at most 1/N of the leader's time.
 const INVENTORY_SHARE: u32 = 50;
-/// A leader that was stalled during an inventory must not rest for long.
+/// The longest pause between two inventories, so that a leader that was stalled during one does not
+/// pause for long.
 const INVENTORY_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// So many volumes have a metric: those with the oldest backups.
+/// This many volumes have a metric: those with the oldest backups.
 const AGES_MAX: usize = 10_000;
 const STAGING: &str = "policies skip this name; if no restore is filling it, rename or delete it";
 

@@ -22,7 +22,7 @@ use ogee_proto::mds::TaskKind;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
-/// So many tasks are sorted into classes at a time.
+/// This many tasks are sorted into classes at a time.
 const STEP: usize = 256;
 /// How often one step of hydrations is checked for volumes that have been attached.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,8 +80,8 @@ impl Class {
         Ok(Self { share, kind, can_wait })
     }
 
-    /// The tenant against whose slots these tasks count. Snapshots are short, and most running
-    /// hydrations have given up their slots.
+    /// The tenant whose limit on slots applies to these tasks. Snapshot tasks are exempt because
+    /// they are short, and hydrations because most running ones have given up their slots.
     fn charged_tenant(&self) -> Option<&str> {
         let counts = !self.share.repository.is_empty() && self.kind != TaskKind::Hydrate;
         self.share.tenant.as_deref().filter(|_| counts)
@@ -100,7 +100,8 @@ struct Load<'a> {
 }
 
 impl Load<'_> {
-    /// Of a worker's last two slots, one is for a second tenant, and one is for no tenant.
+    /// Whether a worker may take a task of this class. Its last two slots are reserved: a tenant
+    /// gets one only if it has no task on this worker and at most one other tenant has.
     fn admits(&self, worker: &Worker, class: &Class) -> bool {
         let is_welcome = |tenant| self.tenants.len() < 2 && !self.tenants.contains(tenant);
         worker.kinds.contains(&class.kind.into())
@@ -178,7 +179,7 @@ impl Queues {
             }
             let row: ServiceTaskRow = tx.expect(&task)?;
             self.started.insert(task, class.clone());
-            // Another leader may have given it away.
+            // Check the lease, because an earlier leader may have given the task to a worker.
             if leases.is_free(task, &row) {
                 self.turns += 1;
                 self.next_lane = class.share.lane + 1;

@@ -32,7 +32,7 @@ use std::time::Duration;
 /// How long a call waits until all copysets refuse a client: ten heartbeats.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Other commands advise a detach. So a refused detach needs its own advice.
+/// Rewords the refusal of a detach. The usual wording advises a detach, which would not help here.
 fn refused_detach(error: CallError) -> CallError {
     let CallError::Refused(refusal) = error else { return error };
     match *refusal {
@@ -108,7 +108,8 @@ impl Takeovers {
                     }
                     return Ok(mds::TakeVolumeReply::default());
                 }
-                // An export outlives the host that happens to be its owner.
+                // Refuse if the volume is exported, unless this is a plain forced detach. An export
+                // must survive the eviction of the host that happens to be its owner.
                 if !r.force || !r.from_host.is_empty() {
                     self.core.read(|tx| nvme::refuse(tx, volume))?;
                 }
@@ -206,16 +207,18 @@ impl Takeovers {
         } else if self.clients.is_connected(volume, attached.epoch) {
             Err(attached.clone().refusal().into())
         } else if is_held {
-            // Not retried: a second start would wait until it can rob a guest that still runs.
+            // This error is not retried. Otherwise a second start of a VM would wait out the
+            // takeover time, and then take the disk from a guest that may still run.
             Err(CallError::Held { by, silent_s: silence.as_secs(), left_s: left.as_secs() + 1 })
         } else {
-            // The client retries this, so no tool's lock outlives a power cut.
+            // The client retries this error, so that the attach of a tool that died, as in a power
+            // cut, does not block the volume.
             Err(CommandRefusal::MaybeAttached { by }.into())
         }
     }
 
-    /// Whether a client may still use its attach, although it asks for another holder. That request
-    /// may be an old one.
+    /// Whether an attach may still be in use although its client asks for the volume with another
+    /// holder. That request may be a delayed old one.
     pub(crate) fn is_served(&self, volume: VolumeId, attached: &AttachRow) -> bool {
         let is_held = attached.owner.as_ref().is_some_and(Owner::is_lasting);
         self.clients.is_attaching(attached.holder)

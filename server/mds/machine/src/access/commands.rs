@@ -47,7 +47,8 @@ pub fn run(tx: &mut Tx<'_>, command: &AccessCommand, now_unix_ms: u64) -> Step {
         AccessCommand::Revoke { name } => revoke(tx, name)?,
         AccessCommand::RevokeWithInvited { name, spared } => {
             for who in invitations::invited_by(tx, name, spared)? {
-                // A storage host names itself, so the name in its invitation means nothing.
+                // Skip storage hosts. They choose their own names, so the name in the invitation is
+                // not theirs.
                 if who.role != Role::Storage && !spared.contains(&who.name) {
                     revoke(tx, &who.name)?;
                 }
@@ -78,7 +79,8 @@ fn revoke(tx: &mut Tx<'_>, name: &str) -> Step<()> {
     withdrawals::withdraw(tx, name, true)
 }
 
-/// Completes an attach.
+/// Records who has attached a volume for writing. Fails with `Denied` if the volume is out of that
+/// principal's scope.
 pub(crate) fn note_writer(tx: &mut Tx<'_>, volume: VolumeId, who: &Principal) -> Step<()> {
     access::require_reach(tx, who, volume)?;
     let writer = Some(who.name.clone());
@@ -99,7 +101,8 @@ fn assign(tx: &mut Tx<'_>, path: &str, add: &[String], remove: &[String]) -> Ste
         if host_groups::admits(tx, &row, host)? {
             continue;
         }
-        // A slip must not take the disk from a running guest.
+        // Refuse to remove a host that uses the volume, so that a mistake cannot take the disk from
+        // a running guest.
         if row.users(&volume).any(|user| user == host) {
             attach::refuse_during_migration(&volume)?;
             if let Some(attached) = volume.attached.clone() {

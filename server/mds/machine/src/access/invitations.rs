@@ -14,25 +14,30 @@ use ogee_proto::access::{Invitation, Principal};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// A used invitation is remembered far beyond its hour, because the nodes' clocks may differ.
+/// How long a used invitation is remembered. That is far longer than the hour for which it is
+/// valid, because the nodes' clocks may differ.
 const KEPT_MS: u64 = 7 * 24 * 3_600_000;
 
-/// What a newcomer shows. All but `public_key` is from the invitation's certificate.
+/// The invitation that a joining principal presents. All fields but `public_key` are from the
+/// invitation's certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShownInvitation {
     pub id: String,
     pub principal: Principal,
     pub expires_unix_ms: u64,
-    /// The newcomer's own.
+    /// The joining principal's own key.
     pub public_key: Vec<u8>,
 }
 
-/// Fails with `Denied`. The admin may have been revoked since the call was checked.
+/// Records an invitation, and adds its host to the invitation's groups. Fails with `Denied` if the
+/// inviting admin has been revoked since the call was checked.
 pub(crate) fn add(tx: &mut Tx<'_>, id: &String, row: &InvitationRow, now_unix_ms: u64) -> Step<()> {
     if access::is_revoked(tx, &row.by)? {
         return Err(CommandRefusal::denied(&row.by, "is revoked").into());
     }
-    // A cancellation must not take these. The host may run with a certificate made by hand.
+    // Leave the groups that the host was already in out of the row, so that cancelling the
+    // invitation does not remove it from them. The host may already be running, with a certificate
+    // that was made by hand.
     let mut settled = host_groups::groups_of(tx, &row.principal.name)?;
     for (old, known) in tx.all::<InvitationRow>()? {
         if known.principal == row.principal {
@@ -51,7 +56,7 @@ pub(crate) fn add(tx: &mut Tx<'_>, id: &String, row: &InvitationRow, now_unix_ms
     Ok(())
 }
 
-/// Uses an invitation up. The same newcomer may repeat that. Fails with `Denied`.
+/// Marks an invitation as used. A retry with the same public key succeeds. Fails with `Denied`.
 pub(crate) fn redeem(tx: &mut Tx<'_>, shown: &ShownInvitation, now_unix_ms: u64) -> Step<()> {
     let refuse = |what: &str| {
         let why = format!("{what}; create a new one: ogee access invite ROLE");
@@ -110,7 +115,8 @@ pub(crate) fn cancel(tx: &mut Tx<'_>, id: Option<&String>, now_unix_ms: u64) -> 
     cancel_if(tx, |known, _| known == id)
 }
 
-/// A host that has never joined also leaves the groups of its cancelled invitations.
+/// Cancels the invitations that pass `test`. A host that has never joined is also removed from the
+/// groups that they added it to.
 pub(crate) fn cancel_if(tx: &mut Tx<'_>, test: impl Fn(&str, &InvitationRow) -> bool) -> Step<()> {
     let (cancelled, open): (Vec<_>, Vec<_>) =
         tx.all::<InvitationRow>()?.into_iter().partition(|(id, row)| test(id, row));
@@ -129,8 +135,8 @@ pub(crate) fn cancel_if(tx: &mut Tx<'_>, test: impl Fn(&str, &InvitationRow) -> 
     Ok(())
 }
 
-/// Who has joined by the invitations of a name, and by theirs. The search does not continue through
-/// the `spared` names.
+/// The principals that have joined by the invitations of `name`, transitively. The search does not
+/// continue through the `spared` names.
 pub fn invited_by(tx: &Tx<'_>, name: &str, spared: &BTreeSet<String>) -> Step<Vec<Principal>> {
     let mut others = tx.all::<InvitersRow>()?;
     let mut inviters = vec![name.to_owned()];

@@ -57,7 +57,8 @@ fn require_peer(tx: &Tx<'_>, peer: PeerId) -> Step<PeerRow> {
     Ok(tx.get(&peer)?.ok_or(MirrorRefusal::Changed)?)
 }
 
-/// A volume's mirror, which the leader has seen a moment ago.
+/// The mirror row of a volume, which the leader saw when it proposed the command. Fails if it is
+/// gone.
 pub fn of(tx: &Tx<'_>, id: VolumeId) -> Step<MirrorRow> {
     Ok(tx.get(&id)?.ok_or(MirrorRefusal::Changed)?)
 }
@@ -80,7 +81,7 @@ pub fn members(tx: &Tx<'_>, peer: PeerId, group: u64) -> Step<Vec<(VolumeId, Mir
     Ok(members)
 }
 
-/// What a user types to mean a volume.
+/// The path or `id:N` by which a user can name a volume.
 pub fn path_of(tx: &Tx<'_>, id: VolumeId) -> Step<String> {
     namespace::selector_of(tx, id, &tx.expect(&id)?)
 }
@@ -98,8 +99,8 @@ pub fn awaits_first_sync(tx: &Tx<'_>, id: VolumeId) -> Step<bool> {
     Ok(tx.get::<MirrorRow>(&id)?.is_some_and(|row| row.is_secondary() && row.points.is_empty()))
 }
 
-/// The snapshot that stands for a secondary's content; `None` for any other volume. Fails with
-/// `InUse` before the first whole sync.
+/// The snapshot that holds a secondary's visible content; `None` for any other volume. Fails with
+/// `InUse` before the first complete sync.
 pub fn last_sync(tx: &Tx<'_>, id: VolumeId) -> Step<Option<(VolumeSnapshotId, SnapshotRow)>> {
     let Some(row) = tx.get(&id)?.filter(MirrorRow::is_secondary) else { return Ok(None) };
     match row.points.last() {
@@ -115,17 +116,21 @@ pub(crate) fn secondary_as_of_unix_ms(tx: &Tx<'_>, id: VolumeId) -> Step<Option<
     Ok(Some(clock::of(tx)?.unix_ms(last.unix_ms)))
 }
 
-/// The size of a secondary's last whole sync. Its head may have that of a half-copied one.
+/// The size of a secondary's last complete sync. Its head may already have the size of an
+/// unfinished one.
 pub(crate) fn visible_size(tx: &Tx<'_>, id: VolumeId) -> Step<Option<u64>> {
     let row = tx.get(&id)?.filter(MirrorRow::is_secondary);
     let Some(last) = row.and_then(|mut row| row.points.pop()) else { return Ok(None) };
     Ok(tx.get::<SnapshotRow>(&last.snapshot)?.map(|sync| sync.size_bytes))
 }
 
-/// Where a reader finds a snapshot. A backup of a secondary reads the sync itself. Otherwise each
-/// would have a layer of its own, and the next one could not ask what has changed since.
+/// The layer and seq at which a snapshot is read. A backup's temporary snapshot of a secondary is
+/// read at the underlying sync. Otherwise each backup would read a different layer, and the next
+/// backup could not ask what has changed since.
 pub(crate) fn read_at(tx: &Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<ParentRef> {
-    // A flatten or a move ends the alias, and the right to a shared snapshot goes by its place.
+    // Use the alias only while the sync is still the layer's parent, which a flatten or a pool move
+    // changes. Never use it for a shared snapshot, because access to that is granted by its own
+    // layer and seq.
     if let Some(SyncAliasRow(sync)) = tx.get(&id)?
         && tx.expect::<LayerRow>(&row.layer)?.parent == Some(sync)
         && tx.has::<TemporaryRow>(&id)?

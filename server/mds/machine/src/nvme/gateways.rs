@@ -17,18 +17,21 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
 const PATHS_BY_DEFAULT: usize = 4;
-/// The ranges together stay below 0xfff0, where the reserved controller ids begin.
+/// The number of ranges of controller ids. Together they stay below 0xfff0, where the reserved ids
+/// begin.
 const RANGES: u8 = 63;
 const RANGE_IDS: u32 = 1024;
 
 impl NvmeExportRow {
-    /// Linux refuses a path whose controller has the id of another.
+    /// The controller ids that a gateway may use. Each path has its own range, because Linux
+    /// refuses a path whose controller has the same id as another path's.
     pub fn controller_ids(&self, gateway: NvmeGatewayId) -> RangeInclusive<u32> {
         let below = u32::from(self.paths[&gateway]) * RANGE_IDS;
         below + 1..=below + RANGE_IDS
     }
 
-    /// Ranges go round, because a host may still have the controller of a removed path.
+    /// Adds a path with the next free range of controller ids. Ranges are assigned cyclically and
+    /// not reused at once, because a host may still have the controller of a removed path.
     fn add_path(&mut self, gateway: NvmeGatewayId) {
         while !self.paths.contains_key(&gateway) {
             self.last_range = (self.last_range + 1) % RANGES;
@@ -111,7 +114,8 @@ pub(super) fn review(tx: &mut Tx<'_>, id: NvmeExportId, mut row: NvmeExportRow) 
     }
     if !row.is_pinned && row.paths.len() < PATHS_BY_DEFAULT {
         let mut all = Vec::from_iter(tx.all::<NvmeGatewayRow>()?.into_iter().map(|(id, _)| id));
-        // Not all exports of a forgotten gateway go to the same one.
+        // Start at a different gateway for each export, so that the exports of a removed gateway
+        // are spread over the others.
         let first = id.0.checked_rem(all.len() as u64).unwrap_or(0);
         all.rotate_left(usize::try_from(first).expect("less than a length"));
         fill_paths(tx, &mut row, &all)?;
@@ -127,7 +131,8 @@ pub(super) fn review_all(tx: &mut Tx<'_>) -> Step<()> {
     tx.all::<NvmeExportRow>()?.into_iter().try_for_each(|(id, row)| review(tx, id, row))
 }
 
-/// The hosts of the next tenant of this name must not be sent to them.
+/// Removes a tenant's gateways, so that the hosts of a later tenant with the same name are not sent
+/// to them.
 pub(super) fn forget_those_of(tx: &mut Tx<'_>, tenant: &str) -> Step<()> {
     let mut all = tx.all::<NvmeGatewayRow>()?;
     all.retain(|(_, row)| row.tenant() == Some(tenant));
@@ -137,7 +142,8 @@ pub(super) fn forget_those_of(tx: &mut Tx<'_>, tenant: &str) -> Step<()> {
     if all.is_empty() { Ok(()) } else { review_all(tx) }
 }
 
-/// Does nothing if another process has registered since the leader looked.
+/// Registers a gateway process. Does nothing if another process has registered under this name
+/// since the leader checked.
 pub(super) fn register(tx: &mut Tx<'_>, new: &NvmeGatewayRow, instead_of: u64) -> Step<()> {
     let known = tx.all::<NvmeGatewayRow>()?.into_iter().find(|(_, row)| row.name == new.name);
     let Some((gateway, old)) = known else {

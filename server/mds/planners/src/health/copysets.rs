@@ -14,9 +14,10 @@ use ogee_proto::mds::{CopysetState, ReplicaState};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Each client probes about so many silent chunkservers at most.
+/// The approximate limit on the silent chunkservers that each client is asked to probe.
 const PROBED_MAX: usize = 32;
-/// A replica that lags more cannot stand in for another one without a stall.
+/// A replica that lags more than this cannot replace another one in the majority without stalling
+/// IO.
 const LAG_MAX: Duration = Duration::from_secs(10);
 /// A replica that lags more is not made leader: the transfer would pause IO.
 const HEIR_LAG_MAX: Duration = Duration::from_millis(1500);
@@ -70,7 +71,8 @@ impl ReplicaFacts {
 }
 
 impl DiskFacts {
-    /// A leader serves all reads.
+    /// Whether this disk is fit to host leaders. It must be fast and healthy, because a leader
+    /// serves the reads.
     fn may_lead(&self) -> bool {
         !self.is_out && !self.daemon.in_maintenance && self.slow.is_none() && !self.is_unhealthy()
     }
@@ -132,8 +134,8 @@ impl HealthFacts {
         self.copysets.iter().map(|copyset| self.judge(copyset, &clients)).collect()
     }
 
-    /// The addresses that clients should probe: where most of a copyset is silent, only they can
-    /// tell whether it is dead or merely cut off from the MDS.
+    /// The addresses that clients should probe. If most replicas of a copyset are silent, only
+    /// clients can tell whether they are dead or merely cut off from the MDS.
     pub fn to_probe(&self) -> Vec<String> {
         let mut all = BTreeSet::new();
         for CopysetFacts { members, .. } in &self.copysets {
@@ -198,8 +200,9 @@ impl HealthFacts {
         let reach = |from: &DiskFacts| {
             steady().filter(|other| from.daemon.is_linked_with(&other.daemon)).count()
         };
-        // A transfer is not worth its risk while a member is away, unless the leader's disk or
-        // link is bad. Under a heavy loss, the leader itself is not steady.
+        // A leadership transfer is not worth its risk while a member is down, unless the leader's
+        // disk or link is bad. Still require a majority then, because under heavy packet loss the
+        // leader itself does not count as steady.
         let is_bad = leader.slow.is_some() || leader.is_unhealthy();
         let losses = self.lossy_links(copyset, copyset.leader);
         let needed = |heir| match is_bad || self.lossy_links(copyset, heir) < losses {

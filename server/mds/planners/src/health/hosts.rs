@@ -28,7 +28,7 @@ impl HealthFacts {
     /// The hosts that have a disk at the address of a voting MDS node.
     pub(super) fn hosts_of_voters(&self) -> BTreeSet<&String> {
         let voters = self.mds.quorums.iter().flatten().filter_map(|id| self.mds.nodes.get(id));
-        // On loopback, they would be all hosts of a dev cluster.
+        // Ignore loopback addresses, which would match every host of a dev cluster.
         let ips: Vec<_> = voters.filter_map(ip_of).filter(|ip| !ip.is_loopback()).collect();
         let is_there = |disk: &&DiskFacts| ip_of(&disk.daemon).is_some_and(|ip| ips.contains(&ip));
         self.disks.values().filter(is_there).map(|disk| &disk.host).collect()
@@ -119,7 +119,8 @@ impl HealthFacts {
             nodes.extend(host.mds_nodes);
         }
         let mut objections = self.objections(&chunkservers, &nodes);
-        // A node on another network than the disks may be on any host, so assume the worst.
+        // An MDS node whose address matches no disk may be on any host, so assume that it is on one
+        // that stops.
         let is_elsewhere = |node: &DaemonFacts| {
             node.presence != Presence::Silent
                 && self.disks.values().all(|disk| ip_of(&disk.daemon) != ip_of(node))

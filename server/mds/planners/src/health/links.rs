@@ -184,7 +184,8 @@ impl HealthFacts {
         }
     }
 
-    /// Only about daemons that are alive. Nobody reaches a dead one.
+    /// The reports of broken links to daemons that are alive. That a dead daemon is unreachable is
+    /// not a network problem.
     fn complaints_of_breaks<'a>(
         &'a self,
         daemons: &DaemonsByAddr<'a>,
@@ -313,7 +314,7 @@ fn describe_break(
         0 | 1 => listed(distinct(shown.iter().map(|complaint| target(complaint.link)))),
         _ => format!("{name} on the ports {}", listed(ports)),
     };
-    // Many who complain about one host are not at fault themselves.
+    // If several hosts cannot reach the same one, they are not at fault, so only count them.
     let mut text = match distinct(shown.iter().map(|complaint| complaint.from)).len() {
         1 => format!("{} cannot reach {targets}", listed(&sources)),
         _ => format!("{} daemons or clients cannot reach {targets}", sources.len()),

@@ -21,7 +21,8 @@ pub(super) fn single_copy(copyset: &CopysetFacts, health: &CopysetHealth) -> Opt
     let members = copyset.members.iter().zip(&health.replicas);
     let mut current = members.filter(|(_, state)| **state == ReplicaState::Current);
     let (only, _) = current.next()?;
-    // A voter that runs has all writes. It may only be the first to notice its partner's death.
+    // Without a failover, a running voter has all writes even if it is stuck. It may just be the
+    // first to notice that its partner has died.
     if copyset.failover.is_none() && health.replicas.contains(&ReplicaState::Stuck) {
         return None;
     }
@@ -80,7 +81,8 @@ impl HealthFacts {
             );
             found.push(ProblemKind::OneCopy.about(pool, text));
         }
-        // A dead storage host explains both, and the missing copy matters more.
+        // Skip the pools that are down to one copy. A dead storage host causes both problems, and
+        // the missing copy matters more.
         paired.retain(|pool| !single.contains_key(pool));
         if !paired.is_empty() && missed.is_empty() && !self.has_arbiter() {
             let text = format!(

@@ -21,8 +21,8 @@ use ogee_proto::mds::{CheckStopReply, StopCheck};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A fault shows in the facts within this time, even on a link that a client has to probe first.
-/// The caller must wait this long after the question before it trusts a yes.
+/// Any fault shows in the facts within this time, even on a link that a client has to probe first.
+/// After a request, the caller must wait this long before it trusts a positive answer.
 pub const OBSERVATION: Duration = Duration::from_secs(6);
 /// A daemon or client that is silent for longer may just have died, or been cut off.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
@@ -187,7 +187,7 @@ impl HealthFacts {
         Some(Objection::new(StopCheck::Clients, format!("{what} {names}")))
     }
 
-    /// Why these members of a group of `size` could not serve on their own.
+    /// Why these remaining members of a Raft group of `size` could not serve on their own.
     fn flaw_of<'a>(
         &self,
         left: impl Iterator<Item = &'a DaemonFacts>,
