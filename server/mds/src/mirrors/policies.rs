@@ -62,8 +62,8 @@ impl MirrorViews {
             let volume = self.core.row::<VolumeRow>(&id)?;
             let Some(volume) = volume.filter(|_| mirror.is_selected) else { continue };
             let path = self.core.read(|tx| namespace::path_of(tx, &volume))?;
-            let selects = |policy: &MirrorPolicyRow| policy.selects(id, &path, &volume.labels);
-            let stays = others.iter().map(|(_, row)| row).chain(&new).any(selects);
+            let selects = self.core.read(|tx| selection::selector(tx, id, &path, &volume))?;
+            let stays = others.iter().map(|(_, row)| row).chain(&new).any(&selects);
             if selects(&old) && !stays {
                 ending.push(path);
             }

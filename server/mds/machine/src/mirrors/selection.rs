@@ -214,6 +214,23 @@ fn check_parent(
     Ok(())
 }
 
+/// Returns a function that tells whether a policy selects a volume. A policy that selects a VM's
+/// first disk also selects its state volume.
+pub fn selector(
+    tx: &Tx<'_>,
+    id: VolumeId,
+    path: &str,
+    volume: &VolumeRow,
+) -> Step<impl Fn(&MirrorPolicyRow) -> bool + use<>> {
+    let mut candidates = vec![(id, path.to_owned(), volume.labels.clone())];
+    if let Some((id, row)) = vms::first_disk(tx, volume)? {
+        candidates.push((id, namespace::path_of(tx, &row)?, row.labels));
+    }
+    Ok(move |policy: &MirrorPolicyRow| {
+        candidates.iter().any(|(id, path, labels)| policy.selects(*id, path, labels))
+    })
+}
+
 /// Starts, updates or ends the mirror of a volume according to the policies. A volume in the trash
 /// keeps its points, so that it needs no full copy if it is undeleted.
 fn select(tx: &mut Tx<'_>, policies: &Policies, id: VolumeId) -> Step<()> {
@@ -225,15 +242,8 @@ fn select(tx: &mut Tx<'_>, policies: &Policies, id: VolumeId) -> Step<()> {
     let is_deleted = volume.is_deleted();
     let path = if is_deleted { volume.name.clone() } else { namespace::path_of(tx, &volume)? };
     let disk = disk_of(tx, id)?;
-    let first_disk = match vms::first_disk(tx, &volume)? {
-        Some((id, row)) => Some((id, namespace::path_of(tx, &row)?, row.labels)),
-        None => None,
-    };
-    let selects = |policy: &&MirrorPolicyRow| {
-        policy.selects(id, &path, &volume.labels)
-            || first_disk.iter().any(|(id, path, labels)| policy.selects(*id, path, labels))
-    };
-    let matching: Vec<_> = policies.iter().map(|(_, row)| row).filter(selects).collect();
+    let selects = selector(tx, id, &path, &volume)?;
+    let matching: Vec<_> = policies.iter().map(|(_, row)| row).filter(|row| selects(row)).collect();
     let policy_for =
         |peer| matching.iter().filter(|p| p.peer == peer).min_by_key(|p| p.terms.interval_seconds);
     let stays =
