@@ -232,6 +232,10 @@ impl MetadataRecovery {
             let offered = sim::spawn_blocking(move || read_copy(from, &bytes)).await;
             let offered = offered.map_err(|_| CallError::Ending)??;
             let mut gathering = self.memory.gathering.lock();
+            // Another recovery may have begun while the copy was being decoded.
+            if !gathering.is(r.recovery) {
+                return Err(CommandRefusal::RecoveryGone.into());
+            }
             let order = |copy: &OfferedCopy| (copy.version.lead, copy.version.revision);
             if gathering.copy.as_deref().map(order) < Some(order(&offered)) {
                 gathering.copy = Some(Arc::new(offered));
