@@ -60,7 +60,10 @@ impl PeerStream {
 
     fn checked(&mut self) -> io::Result<Pin<&mut PinnedStream>> {
         if self.streams.is_closed() {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "its keys have ended"));
+            return Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the pairing was revoked, or its keys were replaced",
+            ));
         }
         Ok(Pin::new(&mut *self.stream))
     }

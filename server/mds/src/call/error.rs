@@ -107,7 +107,7 @@ pub(crate) enum CallError {
     )]
     Unreachable { volumes: Vec<String> },
     /// A quiesce in a group broke before the consistency point.
-    #[error("a client came back or went away while it was quiesced; try again")]
+    #[error("a client connected or disconnected while writes were paused; try again")]
     QuiesceBroken,
     /// Nodes of an older build could not read the command.
     #[error(

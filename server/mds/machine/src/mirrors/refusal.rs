@@ -56,7 +56,10 @@ pub enum MirrorRefusal {
          sync, or add --accept-damage"
     )]
     Damaged { path: String },
-    #[error("{path} {why}; only if its guest runs nowhere, --force promotes it as it is")]
+    #[error(
+        "{path} {why}; if you are sure that its guest is not running at either site, add --force \
+         to promote it with the data that it has now"
+    )]
     NotHandedOver { path: String, why: String },
     #[error("{path} cannot be mirrored now: {why}")]
     Blocked { path: String, why: String },

@@ -22,7 +22,7 @@ pub enum PoolMoveRefusal {
     NoRoom { pool: String, room_bytes: u64, needed_bytes: u64 },
     #[error("a part of pool {pool} is down or full; see: ogee status")]
     PoolUnfit { pool: String },
-    #[error("the volume has a new snapshot, size or head")]
+    #[error("the volume was snapshotted, resized or rolled back in the meantime")]
     Changed,
 }
 

@@ -223,7 +223,7 @@ impl HealthFacts {
         if disk.daemon.presence == Presence::Awaited {
             Some("it has not reported to the new leader of the MDS yet")
         } else if serves && disk.keeps_replicas {
-            Some("it keeps former replicas until their successors are complete, or it has orphans")
+            Some("it holds orphans, or old replicas whose replacements are incomplete")
         } else if !serves && self.lacks_pages() {
             Some("it may have pages that are unreadable on all other disks")
         } else {
@@ -334,7 +334,7 @@ impl HealthFacts {
                 true => (ProblemKind::DiskFull, "FULL, writes of new data wait"),
                 false => (
                     ProblemKind::DiskFullDegraded,
-                    "FULL, guests write on without its replicas, imports and restores fail",
+                    "FULL, guest writes continue on other replicas, but imports and restores fail",
                 ),
             };
             add(disk.is_full, kind, what, &space, next);

@@ -267,7 +267,7 @@ impl HealthFacts {
         let name = format!("client \"{}\"", client.description);
         for (kind, is_moving, what) in [
             (ProblemKind::IoWaits, false, "has waited for"),
-            (ProblemKind::IoSlow, true, "continues, but queues for"),
+            (ProblemKind::IoSlow, true, "is slow and has queued for"),
         ] {
             let ios = || client.waiting.iter().filter(|io| io.is_moving == is_moving);
             let Some(seconds) = ios().map(|io| io.seconds).max() else { continue };
@@ -520,7 +520,12 @@ impl HealthFacts {
             let super::MirrorFacts { peer, late, cause, conflicts, differing, unmirrored } = facts;
             let cause = cause.as_ref().map_or(String::new(), |why| format!("; {why}"));
             for (kind, what, volumes, cause) in [
-                (ProblemKind::MirrorConflict, "waits for an admin's choice", conflicts, ""),
+                (
+                    ProblemKind::MirrorConflict,
+                    "is stopped until an admin chooses which data to keep",
+                    conflicts,
+                    "",
+                ),
                 (
                     ProblemKind::MirrorDiffers,
                     "has left different data at the two sites",

@@ -240,7 +240,7 @@ fn a_slow_or_partly_hung_leader_hands_over_even_while_a_replica_is_down() {
 fn a_client_that_waits_outweighs_healthy_daemons() {
     let mut facts = healthy();
     facts.clients[0].waiting = vec![WaitingIo { volume: 7, seconds: 9, is_moving: true }];
-    facts.assert_says(Severity::AtRisk, "IO of vm1 continues, but queues for 9 s");
+    facts.assert_says(Severity::AtRisk, "IO of vm1 is slow and has queued for 9 s");
     facts.clients[0].waiting[0].is_moving = false;
     facts.assert_says(Severity::Stalled, "IO of vm1 has waited for 9 s");
     facts.outdated_by = Some(ChunkserverId(1));
@@ -289,7 +289,7 @@ fn a_low_disk_says_what_pauses_and_how_to_make_room() {
 fn one_full_disk_is_a_risk_and_two_are_a_stall() {
     let mut facts = healthy();
     facts.disk(2).is_full = true;
-    facts.assert_says(Severity::AtRisk, "FULL, guests write on");
+    facts.assert_says(Severity::AtRisk, "FULL, guest writes continue");
     assert_eq!(facts.may_stop(), [2]);
     assert_eq!(facts.heirs(), (false, vec![3]));
     facts.disk(3).is_full = true;

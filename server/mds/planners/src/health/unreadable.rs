@@ -214,7 +214,8 @@ pub fn describe_unreadable(kind: mds::ProblemKind, hits: &[Unreadable]) -> Optio
             "the repair needs the other replicas, and room: ogee disk ls",
         ),
         _ => (
-            "reads failed, because a lazy restore's backup is damaged, or data changed on its way",
+            "reads failed, because a lazy restore's backup is damaged or data was \
+             corrupted in transit",
             "the client's log says which; for a backup: ogee backup verify --help",
         ),
     };

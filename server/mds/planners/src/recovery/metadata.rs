@@ -621,7 +621,7 @@ fn layer(
     if known.gone {
         found.unknown.push(format!(
             "{name}: it was deleted, rolled back or moved to another pool after the copy was made; \
-             reading what is gone fails; only if you had deleted it: ogee volume rm {name}"
+             reads of the missing data fail; only if you had deleted it: ogee volume rm {name}"
         ));
         return Ok(false);
     }
