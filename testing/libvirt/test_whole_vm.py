@@ -221,6 +221,16 @@ def test_a_stored_definition_gets_nothing_of_another_host(rig):
     rig.hv2.run(f"ogee vm start {vm.name} --define-only --trust-definition")
 
 
+def test_a_refused_start_leaves_no_definition_behind(rig):
+    vm = Vm(rig, "vhost-user").define([rig.hv1]).start(rig.hv1)
+    rig.hv1.run(f"{VM} import {vm.name}")
+    assert "hv1" in rig.hv2.refuses(f"ogee vm start {vm.name}")
+    assert vm.name not in rig.hv2.run("virsh list --all")
+    rig.hv2.run(f"ogee vm start {vm.name} --define-only")
+    rig.hv2.refuses(f"ogee vm start {vm.name}")
+    assert vm.name in rig.hv2.run("virsh list --all")
+
+
 def test_a_renamed_vm_is_found_by_its_new_name_on_all_hosts(rig):
     vm = Vm(rig, "vhost-user").define([rig.hv1])
     new = f"{vm.name}-renamed"

@@ -385,20 +385,29 @@ async fn is_public(
 /// `ogee vm start`.
 pub(super) async fn start(context: &Context, args: &StartArgs) -> Result<()> {
     let host = VmHost::new(context, &args.vm.control)?;
-    let (volume, _) = state::find(host.cluster.mds(), &args.vm.name).await?;
+    let (volume, own) = state::find(host.cluster.mds(), &args.vm.name).await?;
     if args.show_definition {
         let definition = host.stored(&volume).await?.state.definition;
         return context
             .out
             .result(&serde_json::json!({"definition": definition}), |_| definition.clone());
     }
+    let vm = vm_of(&volume)?;
+    let was_defined = definition_of(&vm.id, &vm.name, &host.rules.sockets).is_some();
     let domain = if args.local_definition {
         keep_local_definition(&host, &volume).await?
     } else {
         host.define_for_command(&volume, &BTreeMap::new(), &args.options).await?
     };
-    if !args.define_only {
-        super::launch::start(&context.out, &domain, &host.control).await?;
+    if !args.define_only
+        && let Err(error) = super::launch::start(&context.out, &domain, &host.control).await
+    {
+        // If another host has the VM, leave this host as it was. After other failures the
+        // definition stays, so that the user can correct it with `virsh edit`.
+        if !was_defined && own.iter().any(|disk| disk.attached && disk.id != volume.id) {
+            drop(virsh(&["undefine", "--keep-nvram", "--keep-tpm", &vm.id], ""));
+        }
+        return Err(error);
     }
     let result = serde_json::json!({
         "name": domain.name, "uuid": domain.uuid, "started": !args.define_only,
