@@ -232,6 +232,8 @@ class MovePlan:
     """The number of copies there."""
     parent: str
     """What it is a clone of, or empty."""
+    parent_name: str
+    """The same for people: a deleted parent has its last name instead of its id."""
     room_bytes: int
     """What that pool can take."""
     shared_bytes: int
@@ -524,8 +526,8 @@ class PoolInfo:
     copysets_wanted: int
     """How many the operator has asked for. 0: the number grows with the disks."""
     failures_survived: int
-    """Zones that may fail without stopping IO, once no copyset is changing. With two replicas, the
-    MDS must survive the failure too."""
+    """Zones that may fail in addition to `zones_down` without stopping IO, once no copyset is
+    changing. With two replicas, the MDS must survive the failure too."""
     id: int
     """Its id."""
     logical_bytes: int
@@ -547,6 +549,8 @@ class PoolInfo:
     """How much its volumes could store if the disks were empty."""
     zones: int
     """Their zones."""
+    zones_down: int
+    """Zones in which a disk that still has replicas is down, hung or failed."""
 
 
 @dataclass(frozen=True, kw_only=True)
