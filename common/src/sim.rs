@@ -98,12 +98,10 @@ pub enum InjectedBug {
     RestartWithoutWait,
     /// The MDS gives a guest a whole lease although its host daemon has been silent.
     LeaseIgnoresSilence,
-    /// The MDS restarts a VM whose host has been cut off since before the restart was switched on.
-    RestartUnconfirmed,
-    /// A VM monitor enforces no lease on a new guest until the MDS has said that it is protected.
-    NewGuestWithoutLease,
-    /// The MDS restarts only the guests that a monitor has reported.
-    IgnoreUnreportedGuest,
+    /// The start of a protected guest does not wait until the MDS has heard of it.
+    StartWithoutReport,
+    /// The MDS does not record the host to which a protected guest is migrating.
+    ForgetDestination,
     /// An overwritten compressed page releases its blocks although other pages share them.
     ReleaseSharedBlock,
 }

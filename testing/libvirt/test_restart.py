@@ -157,20 +157,29 @@ def test_a_suspended_guest_resumes_if_nobody_has_replaced_it(rig):
     die(vm)
 
 
-def test_a_vm_is_restarted_if_its_host_dies_before_reporting_it(rig):
-    """The monitor is stopped first, so that the test does not have to be faster than its report."""
+def test_a_vm_is_restarted_if_its_host_dies_right_after_its_arrival(rig):
     vm = protected_vm(rig)
-    rig.hv2.run("systemctl stop ogee-vm")
-    vm.migrate("--persistent")
-    with watched(vm):
-        assert die(vm) < rig.takeover_seconds + 30
 
-        say("the same after a start")
-        vm.destroy()
-        rig.hv2.run(f"systemctl stop ogee-vm; ogee vm start {vm.name}")
-        vm.booted_on(rig.hv2)
-        problem(rig, "vm-unprotected", "ogee-vm on hv2 is silent")
-        assert die(vm) < rig.takeover_seconds + 30
+    def arrive_and_reboot(command_host, command):
+        """The host is back within the takeover time, and then releases the old guest's disks."""
+        vm.has_stopped()
+        command_host.run(command)
+        rig.hv2.power_off()
+        began = time.monotonic()
+        vm.fenced.add(vm.boot)
+        rig.hv2.make_ready()
+        [host] = wait_for("the restart", pause=0.5, poll=lambda:
+                          [it for it in rig.hypervisors if vm.name in it.active_domains()])
+        assert time.monotonic() - began < rig.takeover_seconds + 30
+        vm.read_consoles()
+        vm.booted_on(host)
+
+    arrive_and_reboot(rig.hv1, vm.migration(rig.hv2, "--bandwidth 10000 --persistent"))
+    say("the same after a start")
+    vm.destroy()
+    # Let the old host report the shutdown, and the rebooted one examine the VM.
+    protect(rig, vm.name, hosts=2)
+    arrive_and_reboot(rig.hv2, f"ogee vm start {vm.name}")
 
 
 def test_the_restart_needs_the_monitor_of_a_running_guest(rig):
@@ -178,7 +187,7 @@ def test_the_restart_needs_the_monitor_of_a_running_guest(rig):
     rig.hv1.run(f"{AS_OPERATOR} vm import {vm.name}; systemctl stop ogee-vm")
     assert "systemctl status ogee-vm" in rig.hv1.refuses(f"{AS_OPERATOR} vm set {vm.name} --restart on")
     with watched(vm), rig.hv1.cut_from("storage"):
-        problem(rig, "vm-down", "its guest may still be running")
+        problem(rig, "vm-down", "one may still be running")
     rig.hv1.run("systemctl start ogee-vm")
     protect(rig, vm.name)
 

@@ -26,6 +26,7 @@ use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_host::control_client::ask;
 use ogee_host::daemon::protocol::{Attach, CheckRestore, Detach, Listed, Request, Which};
 use ogee_host::daemon::spec::Spec;
+use ogee_host::vm::monitor::wait_until_reported;
 use ogee_os::process::{ProcessHandle, program};
 use ogee_proto::MdsErrorKind;
 use std::io::Read as _;
@@ -95,7 +96,11 @@ pub(crate) async fn run(context: &Context, args: &HookArgs) -> Result<()> {
         // managed save: findings/libvirt-refused-restore-deletes-save.sh.
         "migrate" => announce(Arrival::Migration),
         "restore" => announce(Arrival::Restore),
-        _ => hook.started(),
+        _ => {
+            hook.started()?;
+            wait_until_reported(&domain.uuid, super::monitor::recall).await;
+            Ok(())
+        }
     }
 }
 

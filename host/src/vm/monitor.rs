@@ -7,8 +7,6 @@
 //! - A lease is counted from the moment at which its request was sent.
 //! - A guest without a lease is suspended. That waits neither for the cluster, nor for the host
 //!   daemon, nor for libvirt.
-//! - A new guest counts as protected until the MDS has answered a report of it, because the MDS
-//!   would restart it even if this host never heard that its restart has been switched on.
 //! - A restart fences all disks and then waits for [`FENCE_WAIT`], which outlasts a short lease.
 //! - A guest is destroyed only if it is suspended and the MDS says that it has lost a disk.
 
@@ -38,6 +36,8 @@ const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
 /// A VM whose copyset does not answer delays the leases of the others by at most this long.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
+const ARRIVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// While a guest is frozen, the monitor must learn quickly that it may be thawed.
 const FREEZE_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a host checks whether it could run a VM: after a successful check, and after a failed
@@ -125,27 +125,29 @@ pub struct MonitorMemory {
     client: u64,
     /// By the disk id of the state volume.
     vms: BTreeMap<String, WatchedVm>,
-    /// The processes of all guests that are not new.
-    processes: BTreeSet<u64>,
 }
 
 impl MonitorMemory {
-    /// Treats the VMs of new guests as protected.
-    fn watch_new_guests(&mut self, guests: &[LocalGuest]) {
-        let known =
-            std::mem::replace(&mut self.processes, guests.iter().map(|it| it.process).collect());
-        if sim::injected(InjectedBug::NewGuestWithoutLease) {
-            return;
-        }
-        for guest in guests.iter().filter(|guest| !known.contains(&guest.process)) {
-            self.vms.entry(guest.state_disk.clone()).or_insert_with(|| WatchedVm {
-                uuid: guest.uuid.clone(),
-                state_disk: guest.state_disk.clone(),
-                is_protected: true,
-                ..WatchedVm::default()
-            });
-        }
+    /// Whether the VM with this UUID is protected, but the MDS has not yet answered a report of its
+    /// guest on this host.
+    fn awaits_report(&self, uuid: &str) -> bool {
+        let is_reported = |vm: &WatchedVm| vm.lease.is_some_and(|lease| lease.is_reported);
+        self.vms.values().any(|vm| vm.uuid == uuid && vm.is_protected && !is_reported(vm))
     }
+}
+
+/// Holds up the start of a protected guest, or a migration to this host, until the MDS knows of the
+/// new hypervisor process. Otherwise the VM would count as shut down if this host failed now.
+/// `recall` returns what the monitor has last saved. Gives up after five seconds, because a guest
+/// must also start while the monitor or the MDS is down.
+pub async fn wait_until_reported(uuid: &str, recall: impl Fn() -> MonitorMemory) {
+    let is_reported = async {
+        while recall().awaits_report(uuid) && !sim::injected(InjectedBug::StartWithoutReport) {
+            sleep(ARRIVAL_POLL_INTERVAL).await;
+        }
+    };
+    // After a timeout, status reports the VM until the monitor does.
+    let _ = timeout(ARRIVAL_TIMEOUT, is_reported).await;
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,6 +169,8 @@ struct Lease {
     /// By [`Hypervisor::uptime`].
     expires: Duration,
     is_suspended: bool,
+    /// Whether the MDS has granted a lease to this process, and so has recorded it.
+    is_reported: bool,
 }
 
 impl WatchedVm {
@@ -259,7 +263,6 @@ impl<H: Hypervisor> Monitor<H> {
         let now = self.host.uptime();
         let mut to_suspend = vec![];
         self.change(|memory| {
-            memory.watch_new_guests(guests);
             memory.vms.retain(|_, vm| {
                 let Some(guest) = vm.guest(guests) else {
                     vm.lease = None;
@@ -267,9 +270,12 @@ impl<H: Hypervisor> Monitor<H> {
                 };
                 // A new guest starts with a short lease, because opening its disks has just
                 // confirmed that it has them.
-                let first =
-                    Lease { process: guest.process, expires: now + SHORT_LEASE, is_suspended: false };
-                let lease = vm.lease.filter(|lease| lease.process == guest.process).unwrap_or(first);
+                let known = vm.lease.filter(|lease| lease.process == guest.process);
+                let lease = known.unwrap_or_else(|| {
+                    self.news.notify_one();
+                    let (process, expires) = (guest.process, now + SHORT_LEASE);
+                    Lease { process, expires, is_suspended: false, is_reported: false }
+                });
                 let has_expired = lease.expires <= now;
                 if has_expired && !lease.is_suspended {
                     tracing::warn!(target: "controlpath", vm = vm.uuid, "suspending the guest, because another host may restart it");
@@ -375,10 +381,7 @@ impl<H: Hypervisor> Monitor<H> {
     ) {
         let mut to_destroy = vec![];
         self.change(|memory| {
-            // The reply says nothing about guests that have appeared since the report.
-            for (id, vm) in &mut memory.vms {
-                vm.is_protected &= !reported.vms.contains_key(id);
-            }
+            memory.vms.values_mut().for_each(|vm| vm.is_protected = false);
             for order in &orders.vms {
                 let vm = memory.vms.entry(order.state_disk.clone()).or_default();
                 vm.uuid.clone_from(&order.uuid);
@@ -395,6 +398,9 @@ impl<H: Hypervisor> Monitor<H> {
                         sent + Duration::from_millis(order.lease_millis),
                     );
                     vm.ended.take_if(|(attempt, _)| *attempt == 0);
+                    if let Some(lease) = &mut vm.lease {
+                        lease.is_reported |= lease.process == guest.process;
+                    }
                 }
                 let was_suspended =
                     reported.vms.get(&order.state_disk).is_some_and(WatchedVm::is_suspended);

@@ -59,6 +59,12 @@ fn memory_path() -> PathBuf {
     Path::new(RUN_FOLDER).join("memory.json")
 }
 
+/// What a monitor has last saved since the host's boot.
+pub(in crate::host) fn recall() -> MonitorMemory {
+    let text = std::fs::read(memory_path()).unwrap_or_default();
+    serde_json::from_slice(&text).unwrap_or_default()
+}
+
 impl Libvirt {
     /// Starts the worker thread, which owns `host`.
     pub(super) fn new(host: VmHost) -> Result<Self> {
@@ -84,12 +90,6 @@ impl Libvirt {
             })
         });
         Ok(this)
-    }
-
-    /// What the last monitor since the host's boot has left.
-    pub(super) fn recall(&self) -> MonitorMemory {
-        let text = std::fs::read(memory_path()).unwrap_or_default();
-        serde_json::from_slice(&text).unwrap_or_default()
     }
 
     fn live(&self) -> BTreeMap<String, Arc<LiveDomain>> {

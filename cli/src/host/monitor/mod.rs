@@ -8,6 +8,8 @@ mod hypervisor;
 mod keeper;
 mod requirements;
 
+pub(super) use hypervisor::recall;
+
 use super::ControlArgs;
 use crate::daemon::allow_many_files;
 use crate::domain::define::VmHost;
@@ -44,7 +46,7 @@ pub(crate) fn run(context: &Context, control: &ControlArgs) -> Result<()> {
 
     let mds = context.mds()?;
     let host = Libvirt::new(VmHost::new(context, control)?)?;
-    let memory = host.recall();
+    let memory = recall();
     let runtime = one_thread()?;
     let done = runtime.block_on(async {
         let mut signals = StopSignals::listen()?;

@@ -2,7 +2,9 @@
 //! a VM never runs twice; that does not depend on the choices made here.
 
 use ogee_common::id::VolumeId;
-use ogee_mds_machine::vms::rows::{RestartAttempt, VmPhase, VmPlacement, VmRestartRow};
+use ogee_mds_machine::vms::rows::{
+    RestartAttempt, VmDestination, VmPhase, VmPlacement, VmRestartRow,
+};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -21,10 +23,12 @@ pub enum Observation {
     Running {
         disks: Vec<VolumeId>,
         memory_bytes: u64,
-        /// The next value of [`VmRestartRow::known_holders`].
-        holders: Vec<(VolumeId, u64)>,
+        /// Whether they are being migrated to a host daemon that is still alive.
+        is_migrating: bool,
     },
-    /// It has a QEMU that does not hold its disks, such as the destination of a migration.
+    /// It has a QEMU to which the guest is migrating.
+    Destination,
+    /// It has a QEMU that does not hold its disks, such as a guest that has lost its lease.
     Bystander,
     Failed {
         attempt: u64,
@@ -78,27 +82,42 @@ pub type Hosts = BTreeMap<String, HostFacts>;
 /// The row after `host`, in its boot `boot`, has reported on the VM.
 pub fn observe(row: &VmRestartRow, host: &str, boot: &str, seen: Observation) -> VmRestartRow {
     let mut row = row.clone();
-    if let Observation::Running { disks, memory_bytes, holders } = seen {
+    if let Observation::Running { disks, memory_bytes, is_migrating } = seen {
+        row.destination.take_if(|to| to.host == host || !is_migrating);
         let (host, boot) = (host.to_owned(), boot.to_owned());
         row.placement =
             Some(VmPlacement { host, boot, phase: VmPhase::Running, disks, memory_bytes });
-        return VmRestartRow { known_holders: holders, was_reported: true, ..row };
+        return row;
+    }
+    if seen == Observation::Destination && row.placement.is_some() {
+        row.destination = Some(VmDestination { host: host.to_owned(), boot: boot.to_owned() });
+    } else if seen == Observation::Absent {
+        // After a reboot, the QEMU may have ended with the guest in it, so the destination stays.
+        row.destination.take_if(|to| to.host == host && to.boot == boot);
     }
     let Some(placement) = row.placement.as_mut().filter(|it| it.host == host) else { return row };
-    let failure = match (placement.phase, seen) {
-        (VmPhase::Starting { .. }, _) if placement.boot != boot => {
-            Some("the host has rebooted".to_owned())
-        }
-        (VmPhase::Starting { attempt }, Observation::Failed { attempt: failed, failure })
-            if failed == attempt =>
-        {
-            Some(failure)
-        }
-        (VmPhase::Running, _) if placement.boot != boot => None,
-        (VmPhase::Running, Observation::Failed { .. }) => None,
-        (VmPhase::Running, Observation::Absent) => return VmRestartRow { placement: None, ..row },
-        _ => return row,
-    };
+    let failure =
+        match (placement.phase, seen) {
+            (VmPhase::Starting { .. }, _) if placement.boot != boot => {
+                Some("the host has rebooted".to_owned())
+            }
+            (VmPhase::Starting { attempt }, Observation::Failed { attempt: failed, failure })
+                if failed == attempt =>
+            {
+                Some(failure)
+            }
+            (VmPhase::Running, _) if placement.boot != boot => None,
+            (VmPhase::Running, Observation::Failed { .. }) => None,
+            (VmPhase::Running, Observation::Absent) => {
+                // The guest has migrated or was shut down. In the second case, a destination will soon
+                // report it as absent too.
+                let moved = row.destination.take().map(|VmDestination { host, boot }| {
+                    VmPlacement { host, boot, ..placement.clone() }
+                });
+                return VmRestartRow { placement: moved, ..row };
+            }
+            _ => return row,
+        };
     placement.phase = VmPhase::Lost;
     if let Some(attempt) = row.attempts.last_mut().filter(|_| failure.is_some()) {
         attempt.failure = failure;
@@ -171,7 +190,7 @@ pub fn grant(
         phase: VmPhase::Starting { attempt },
         ..old
     });
-    VmRestartRow { placement, attempts, ..row.clone() }
+    VmRestartRow { placement, destination: None, attempts }
 }
 
 /// The VMs that would not be restarted if their host died now, each with the reason. The VMs of one
@@ -208,9 +227,11 @@ mod tests {
     const NOW: u64 = 10 * HOUR_MS;
 
     fn running_on(host: &str) -> VmRestartRow {
-        let seen =
-            Observation::Running { disks: vec![VolumeId(9)], memory_bytes: 4, holders: vec![] };
-        observe(&VmRestartRow::default(), host, "boot", seen)
+        observe(&VmRestartRow::default(), host, "boot", running(false))
+    }
+
+    fn running(is_migrating: bool) -> Observation {
+        Observation::Running { disks: vec![VolumeId(9)], memory_bytes: 4, is_migrating }
     }
 
     fn hosts(free: &[(&str, u64)]) -> Hosts {
@@ -240,6 +261,20 @@ mod tests {
         assert_eq!(observe(&row, "a", "boot", Observation::Bystander), row);
         assert_eq!(observe(&row, "b", "boot", Observation::Absent), row);
         assert_eq!(observe(&row, "b", "boot", failed(0)), row);
+    }
+
+    #[test]
+    fn a_guest_that_leaves_its_source_is_at_the_destination_unless_the_migration_has_failed() {
+        let migrating = observe(&running_on("a"), "b", "boot", Observation::Destination);
+        let after_source_is_empty = |host, boot, seen| {
+            observe(&observe(&migrating, host, boot, seen), "a", "boot", Observation::Absent)
+        };
+        assert_eq!(after_source_is_empty("a", "boot", running(true)), running_on("b"));
+        assert_eq!(after_source_is_empty("b", "boot", running(false)), running_on("b"));
+        assert_eq!(after_source_is_empty("b", "next", Observation::Absent), running_on("b"));
+        let off = VmRestartRow::default();
+        assert_eq!(after_source_is_empty("a", "boot", running(false)), off);
+        assert_eq!(after_source_is_empty("b", "boot", Observation::Absent), off);
     }
 
     #[test]

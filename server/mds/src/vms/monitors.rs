@@ -63,12 +63,6 @@ impl Monitors {
         alive.map(|(name, report)| (name.clone(), report.facts.clone())).collect()
     }
 
-    /// The host whose monitor has last reported beside the host daemon with this client id.
-    pub(super) fn host_of(&self, client: u64) -> Option<String> {
-        let state = self.0.lock();
-        state.hosts.iter().find(|(_, report)| report.client == client).map(|(name, _)| name.clone())
-    }
-
     /// Whether a monitor is reporting beside the host daemon with this client id.
     pub(super) fn watches(&self, client: u64) -> bool {
         let is_its = |it: &LastReport| it.client == client && it.at.elapsed() < REPORT_LIFE;

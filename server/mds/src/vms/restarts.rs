@@ -5,8 +5,8 @@
 //! - A guest's lease expires before the takeover time of its disks has passed. The MDS therefore
 //!   need not remember leases, because a host that has opened the disks knows that all earlier
 //!   leases on them have expired.
-//! - A guest is replaced only if its monitor enforces its lease. That holds for a guest that the
-//!   monitor has reported, and for any guest that arrived after the restart was switched on.
+//! - Only a monitor's own report places a VM on its host, so a guest is replaced only if its
+//!   monitor knows that it must enforce the lease.
 
 use super::freezes::Freezes;
 use super::monitors::{Monitors, REPORT_LIFE};
@@ -18,20 +18,18 @@ use crate::core::Core;
 use crate::memory::client_registry::LifeSign;
 use crate::volumes::taking::Takeovers;
 use ogee_common::id::VolumeId;
-use ogee_common::limits::SNAPSHOT_GROUP_VOLUMES_MAX;
 use ogee_common::name::STATE_OF_LABEL;
 use ogee_common::owner::{DiskId, Owner, OwnerKind};
 use ogee_common::sim::{self, InjectedBug};
 use ogee_common::{clock, rng};
 use ogee_mds_machine::command::Command;
 use ogee_mds_machine::mirrors::selection::disk_of;
-use ogee_mds_machine::tx::Tx;
 use ogee_mds_machine::vms::rows::{VmPhase, VmPlacement, VmRestartRow};
-use ogee_mds_machine::vms::{self, DiskHolder, VmCommand};
+use ogee_mds_machine::vms::{self, VmCommand};
 use ogee_mds_machine::volumes::namespace::VolumeSelector;
 use ogee_mds_machine::volumes::origins;
 use ogee_mds_machine::volumes::rows::VolumeRow;
-use ogee_mds_machine::{Step, mirrors, unless_refused};
+use ogee_mds_machine::{mirrors, unless_refused};
 use ogee_mds_planners::health::{Problem, ProblemKind};
 use ogee_mds_planners::restarts::{self, HostFacts, Hosts, Observation};
 use ogee_proto::mds::{self, VmActivity};
@@ -41,19 +39,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const VMS_PER_REPORT_MAX: usize = 20_000;
+/// A guest with more disks gets no lease from the MDS, and is not restarted.
+const DISKS_PER_VM_MAX: usize = 1024;
+/// The destination of a migration calls the MDS every second. After this much silence, a guest that
+/// disappears from the source counts as shut down rather than as migrated.
+const DESTINATION_LIFE: Duration = Duration::from_secs(3);
 /// The largest number of VMs that one problem names.
 const VMS_NAMED: usize = 5;
 
 /// A VM whose restart is switched on, and whose state volume is writable at this site.
 struct ProtectedVm {
     owner: Owner,
-    /// As it is stored.
-    stored: VmRestartRow,
-    /// With a placement also for a guest that holds the disks, but has not been reported.
     row: VmRestartRow,
-    /// The guest is older than the switching on of the restart, and has not been reported since.
-    /// Its monitor may not know that it must suspend the guest.
-    is_unconfirmed: bool,
+    /// The disk that the VM's state volume is linked with.
+    first_disk: Option<(VolumeId, VolumeRow)>,
 }
 
 /// What the MDS knows of the disks that a guest says it has.
@@ -62,6 +61,8 @@ struct GuestDisks {
     attached: Option<Vec<VolumeId>>,
     lease: Duration,
     is_lost: bool,
+    /// Whether a live destination is waiting for any of them.
+    is_migrating: bool,
 }
 
 /// Why a VM is down, or would not be restarted.
@@ -102,7 +103,7 @@ impl Restarts {
         let hosts = self.hosts(&all);
         let caller = Caller::current();
         let mut vms = vec![];
-        for (id, ProtectedVm { row, is_unconfirmed, .. }) in &all {
+        for (id, ProtectedVm { row, .. }) in &all {
             if !self.core.read(|tx| caller.sees(tx, *id))? {
                 continue;
             }
@@ -113,7 +114,7 @@ impl Restarts {
             });
             vms.push(mds::VmRestart {
                 volume: id.0,
-                host: if *is_unconfirmed { String::new() } else { host.to_owned() },
+                host: host.to_owned(),
                 fallbacks: able.map(|(name, _)| name.clone()).collect(),
                 trouble: self.troubles.lock().get(id).map(|it| it.why.clone()).unwrap_or_default(),
                 recent_attempts: count_of(restarts::recent_attempts(row, clock::unix_ms()).len()),
@@ -192,7 +193,6 @@ impl Restarts {
     ) -> Result<Option<mds::VmOrder>> {
         let Some(state) = self.core.row::<VolumeRow>(&id)? else { return Ok(None) };
         let Some(owner) = &state.owner else { return Ok(None) };
-        let old = self.core.row::<VmRestartRow>(&id)?;
         let mut verdict = None;
         let seen = match report.activity() {
             VmActivity::Unspecified => return Ok(None),
@@ -202,55 +202,45 @@ impl Restarts {
                 failure: names::excerpt(&report.failure),
             },
             VmActivity::Running => {
-                let GuestDisks { attached, lease, is_lost } =
+                let GuestDisks { attached, lease, is_lost, is_migrating } =
                     self.guest_disks(&state, client, &report.disks)?;
                 let lease_millis = clock::micros(lease) / 1000;
                 let order = self.order_for(id, owner)?;
                 verdict = Some(mds::VmOrder { lease_millis, has_lost_disks: is_lost, ..order });
                 // Without a lease the guest is suspended, and must not take back the placement from
                 // the host that is about to replace it.
-                match attached.filter(|_| !lease.is_zero()).zip(old.as_ref()) {
-                    Some((disks, old)) => {
-                        let holders = self.known_holders(&state, old, client, &disks)?;
-                        Observation::Running { disks, memory_bytes: report.memory_bytes, holders }
-                    }
-                    None => Observation::Bystander,
+                match attached {
+                    _ if lease.is_zero() => Observation::Bystander,
+                    Some(disks) => Observation::Running {
+                        disks,
+                        memory_bytes: report.memory_bytes,
+                        is_migrating,
+                    },
+                    None if sim::injected(InjectedBug::ForgetDestination) => Observation::Bystander,
+                    None => Observation::Destination,
                 }
             }
         };
-        if let Some(old) = old {
+        if let Some(old) = self.core.row::<VmRestartRow>(&id)? {
             self.update(id, &old, restarts::observe(&old, host, boot, seen)).await?;
         }
         Ok(verdict)
     }
 
-    /// The holders that will not count as a new guest after the one of `client` has been shut down:
-    /// its own, which remain if its daemon cannot detach, and those of failed migrations.
-    fn known_holders(
-        &self,
-        state: &VolumeRow,
-        old: &VmRestartRow,
-        client: u64,
-        disks: &[VolumeId],
-    ) -> Result<Vec<(VolumeId, u64)>> {
-        let holders = self.core.read(|tx| vms::holders(tx, state, disks.iter().copied()))?;
-        let is_known = |it: &&DiskHolder| {
-            let silence = || self.takeovers.clients.unheard(LifeSign::Destination(it.holder));
-            it.client == client
-                || old.known_holders.contains(&it.key())
-                || (it.is_destination && silence() >= REPORT_LIFE)
-        };
-        Ok(holders.iter().filter(is_known).map(DiskHolder::key).collect())
-    }
-
     fn guest_disks(&self, state: &VolumeRow, client: u64, disks: &[String]) -> Result<GuestDisks> {
-        names::at_most(SNAPSHOT_GROUP_VOLUMES_MAX, "disks of a VM", disks.len())?;
-        let unknown = GuestDisks { attached: None, lease: Duration::ZERO, is_lost: false };
-        if client == 0 || disks.is_empty() {
+        let unknown = GuestDisks {
+            attached: None,
+            lease: Duration::ZERO,
+            is_lost: false,
+            is_migrating: false,
+        };
+        // An error would also fail the reports about the host's other VMs.
+        if client == 0 || !(1..=DISKS_PER_VM_MAX).contains(&disks.len()) {
             return Ok(unknown);
         }
         let mut attached = Some(vec![]);
         let mut shortest = Duration::MAX;
+        let mut is_migrating = false;
         for disk in disks {
             let Some((id, row)) = self.core.read(|tx| vms::sibling(tx, state, disk))? else {
                 return Ok(unknown);
@@ -261,12 +251,15 @@ impl Restarts {
                 return Ok(GuestDisks { is_lost: writer != Some(0), ..unknown });
             };
             shortest = shortest.min(hold);
+            is_migrating |= row.migration.is_some_and(|to| {
+                self.takeovers.clients.unheard(LifeSign::Destination(to.holder)) < DESTINATION_LIFE
+            });
             attached = attached.filter(|_| writer == Some(client));
             attached.iter_mut().for_each(|ids| ids.push(id));
         }
         // The margin covers clock drift, and the time that the monitor needs to stop the guest.
         let lease = shortest.saturating_sub(self.takeovers.takeover_after / 4);
-        Ok(GuestDisks { attached, lease, is_lost: false })
+        Ok(GuestDisks { attached, lease, is_lost: false, is_migrating })
     }
 
     async fn update(&self, volume: VolumeId, old: &VmRestartRow, new: VmRestartRow) -> Result<()> {
@@ -294,20 +287,13 @@ impl Restarts {
             if best == host {
                 tracing::warn!(target: "controlpath", vm = %vm.owner, from = placement.host, to = host, "restarting a VM");
                 let new = restarts::grant(&vm.row, host, boot, rng::nonzero_u64(), now);
-                self.update(*id, &vm.stored, new).await?;
+                self.update(*id, &vm.row, new).await?;
             }
         }
         Ok(())
     }
 
     fn choose(&self, id: VolumeId, vm: &ProtectedVm, hosts: &Hosts) -> Result<String, String> {
-        if vm.is_unconfirmed && !sim::injected(InjectedBug::RestartUnconfirmed) {
-            return Err(format!(
-                "its host has been unreachable since the restart was switched on, so its guest \
-                 may still be running; if it is not, run on another host: ogee vm start {}",
-                vm.owner.name
-            ));
-        }
         // A host that still reports a guest whose daemon hangs cannot start the VM again.
         let stuck = vm.row.placement.as_ref().filter(|it| it.phase != VmPhase::Lost);
         let mut others = hosts.clone();
@@ -348,43 +334,33 @@ impl Restarts {
                     && is_writable
                     && !state.is_deleted()
                 {
-                    all.insert(id, self.with_unreported_guest(tx, owner, &state, row)?);
+                    let first_disk = vms::first_disk(tx, &state)?;
+                    all.insert(id, ProtectedVm { owner, row, first_disk });
                 }
             }
             Ok(all)
         })
     }
 
-    /// A host may fail between the arrival of a guest and its next report. The holders of the disks
-    /// still show such a guest, because they are recorded before the guest runs.
-    fn with_unreported_guest(
-        &self,
-        tx: &Tx<'_>,
-        owner: Owner,
-        state: &VolumeRow,
-        stored: VmRestartRow,
-    ) -> Step<ProtectedVm> {
-        let mut vm = ProtectedVm { owner, row: stored.clone(), stored, is_unconfirmed: false };
-        if vm.row.placement.is_some() || sim::injected(InjectedBug::IgnoreUnreportedGuest) {
-            return Ok(vm);
+    /// Why a VM that has no placement needs attention: its disk is attached on a host whose monitor
+    /// does not report. Nothing there would suspend the guest, so it must not be restarted.
+    fn unwatched(&self, vm: &ProtectedVm) -> Option<(ProblemKind, String)> {
+        let (id, disk) = vm.first_disk.as_ref()?;
+        let attached = disk.attached.as_ref().filter(|it| it.owner.is_some())?;
+        if self.monitors.watches(attached.client) {
+            return None;
         }
-        let known = &vm.row.known_holders;
-        let holders = vms::holders(tx, state, known.iter().map(|(disk, _)| *disk))?;
-        let arrived = holders.iter().find(|it| !known.contains(&it.key()));
-        let unconfirmed = holders.first().filter(|_| !vm.row.was_reported);
-        let Some(guest) = arrived.or(unconfirmed) else { return Ok(vm) };
-        // The source of a migration may be the unconfirmed guest, and its destination a new one.
-        vm.is_unconfirmed =
-            !vm.row.was_reported && holders.iter().any(|it| known.contains(&it.key()));
-        vm.row.placement = Some(VmPlacement {
-            host: self.monitors.host_of(guest.client).unwrap_or_else(|| guest.host.clone()),
-            boot: String::new(),
-            // No report is expected from the host, so only the silence of its daemon counts.
-            phase: VmPhase::Lost,
-            disks: holders.iter().map(|it| it.disk).collect(),
-            memory_bytes: 0,
-        });
-        Ok(vm)
+        let (by, name) = (&attached.description, &vm.owner.name);
+        Some(if self.takeovers.may_end(*id, disk, false).is_ok() {
+            let why = format!(
+                "{by} has its disks and has fallen silent, but ogee-vm there never reported a \
+                 guest, so one may still be running; if not, run on another host: ogee vm start \
+                 {name}"
+            );
+            (ProblemKind::VmDown, why)
+        } else {
+            (ProblemKind::VmUnprotected, format!("{by} has its disks, but ogee-vm there is silent"))
+        })
     }
 
     /// The hosts that are reporting, less the memory of the VMs that they are about to start.
@@ -409,14 +385,16 @@ impl Restarts {
         let mut unprotected = restarts::unprotected(&rows, &hosts, clock::unix_ms());
         let mut troubles = BTreeMap::new();
         for (id, vm) in &all {
-            let Some(placement) = &vm.row.placement else { continue };
-            let trouble = if self.is_abandoned(placement)? {
-                self.choose(*id, vm, &hosts).err().map(|why| (ProblemKind::VmDown, why))
-            } else if self.monitors.silence(&placement.host) >= REPORT_LIFE {
-                let why = format!("ogee-vm on {} is silent", placement.host);
-                Some((ProblemKind::VmUnprotected, why))
-            } else {
-                unprotected.remove(id).map(|why| (ProblemKind::VmUnprotected, why))
+            let trouble = match &vm.row.placement {
+                None => self.unwatched(vm),
+                Some(placement) if self.is_abandoned(placement)? => {
+                    self.choose(*id, vm, &hosts).err().map(|why| (ProblemKind::VmDown, why))
+                }
+                Some(placement) if self.monitors.silence(&placement.host) >= REPORT_LIFE => {
+                    let why = format!("ogee-vm on {} is silent", placement.host);
+                    Some((ProblemKind::VmUnprotected, why))
+                }
+                Some(_) => unprotected.remove(id).map(|why| (ProblemKind::VmUnprotected, why)),
             };
             let name = vm.owner.name.clone();
             troubles.extend(trouble.map(|(kind, why)| (*id, Trouble { kind, name, why })));

@@ -27,7 +27,7 @@ const MIXED_SEEDS: u64 = 10;
 /// Enough seeds of the mixed profile to include every action.
 const QUICK_SEEDS: u64 = 50;
 /// The injected bugs: name, and the profile in which they are looked for.
-const BUGS: [(&str, InjectedBug, &str); 45] = [
+const BUGS: [(&str, InjectedBug, &str); 44] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, "faults"),
     ("skip-fence", InjectedBug::SkipFence, "faults"),
     ("forget-row", InjectedBug::ForgetRow, "faults"),
@@ -69,9 +69,8 @@ const BUGS: [(&str, InjectedBug, &str); 45] = [
     ("late-mirror-worker", InjectedBug::LateMirrorWorker, "mirrors-and-moves"),
     ("restart-without-wait", InjectedBug::RestartWithoutWait, "restarts"),
     ("lease-ignores-silence", InjectedBug::LeaseIgnoresSilence, "restarts"),
-    ("restart-unconfirmed", InjectedBug::RestartUnconfirmed, "restarts"),
-    ("new-guest-without-lease", InjectedBug::NewGuestWithoutLease, "restarts"),
-    ("ignore-unreported-guest", InjectedBug::IgnoreUnreportedGuest, "restarts"),
+    ("start-without-report", InjectedBug::StartWithoutReport, "restarts"),
+    ("forget-destination", InjectedBug::ForgetDestination, "restarts"),
     ("release-shared-block", InjectedBug::ReleaseSharedBlock, "compression"),
 ];
 

@@ -2,7 +2,7 @@
 
 use crate::command::Command;
 use crate::test_machine::{GIB, TestMachine};
-use crate::vms::rows::{RestartAttempt, VmPhase, VmPlacement, VmRestartRow};
+use crate::vms::rows::{RestartAttempt, VmDestination, VmPhase, VmPlacement, VmRestartRow};
 use crate::vms::{self, VmCommand};
 use ogee_common::id::VolumeId;
 use ogee_common::name::{Labels, STATE_IN_LABEL, STATE_OF_LABEL};
@@ -17,12 +17,8 @@ pub(super) fn golden_row() -> VmRestartRow {
         memory_bytes: 1000,
     };
     let attempt = RestartAttempt { host: "h".into(), unix_ms: 1000, failure: Some("f".into()) };
-    VmRestartRow {
-        placement: Some(placement),
-        known_holders: vec![(VolumeId(3), 9)],
-        was_reported: true,
-        attempts: vec![attempt],
-    }
+    let destination = Some(VmDestination { host: "d".into(), boot: "c".into() });
+    VmRestartRow { placement: Some(placement), destination, attempts: vec![attempt] }
 }
 
 pub(super) fn golden_commands() -> [Command; 2] {

@@ -6,8 +6,7 @@
 pub mod rows;
 
 use crate::Step;
-use crate::access::{self, tenants};
-use crate::attach::rows::{AttachRow, MigrationRow};
+use crate::access::tenants;
 use crate::outcome::CommandOutcome;
 use crate::refusal::CommandRefusal;
 use crate::tx::Tx;
@@ -18,12 +17,11 @@ use ogee_common::name::{STATE_IN_LABEL, STATE_OF_LABEL};
 use ogee_common::owner::{DiskId, OwnerKind};
 use rows::VmRestartRow;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 
 /// Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VmCommand {
-    /// Switching the restart on again only forgets the attempts.
+    /// Switching the restart on again keeps the placement, and forgets the attempts.
     SetRestart { volume: VolumeId, is_on: bool },
     /// Does nothing unless the row is still `old`, so that two hosts never get the same attempt.
     Update { volume: VolumeId, old: Box<VmRestartRow>, new: Box<VmRestartRow> },
@@ -33,18 +31,10 @@ pub enum VmCommand {
 pub fn run(tx: &mut Tx<'_>, command: &VmCommand) -> Step {
     match command {
         VmCommand::SetRestart { volume, is_on: true } => {
-            let state = tx.get::<VolumeRow>(volume)?.filter(|row| !row.is_deleted());
-            let state = state.ok_or(CommandRefusal::VolumeGone)?;
-            let row = match tx.get::<VmRestartRow>(volume)? {
-                Some(row) => VmRestartRow { attempts: vec![], ..row },
-                None => VmRestartRow {
-                    known_holders: Vec::from_iter(
-                        holders(tx, &state, [])?.iter().map(DiskHolder::key),
-                    ),
-                    ..VmRestartRow::default()
-                },
-            };
-            tx.put(volume, &row);
+            let row = tx.get::<VolumeRow>(volume)?.filter(|row| !row.is_deleted());
+            row.ok_or(CommandRefusal::VolumeGone)?;
+            let old = tx.get::<VmRestartRow>(volume)?.unwrap_or_default();
+            tx.put(volume, &VmRestartRow { attempts: vec![], ..old });
         }
         VmCommand::SetRestart { volume, is_on: false } => tx.clear::<VmRestartRow>(volume)?,
         VmCommand::Update { volume, old, new } => {
@@ -72,53 +62,6 @@ pub fn sibling(tx: &Tx<'_>, of: &VolumeRow, disk: &str) -> Step<Option<(VolumeId
 pub fn first_disk(tx: &Tx<'_>, state: &VolumeRow) -> Step<Option<(VolumeId, VolumeRow)>> {
     let Some(disk) = state.labels.get(STATE_OF_LABEL) else { return Ok(None) };
     Ok(sibling(tx, state, disk)?.filter(|(_, row)| !row.is_deleted()))
-}
-
-/// A guest's claim on one disk of its VM: an attach, or the record of a migration to that guest.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DiskHolder {
-    pub disk: VolumeId,
-    pub holder: u64,
-    pub is_destination: bool,
-    /// The client id of the guest's host daemon.
-    pub client: u64,
-    /// The name in that daemon's certificate, or else its description of itself.
-    pub host: String,
-}
-
-impl DiskHolder {
-    /// Its entry in [`VmRestartRow::known_holders`].
-    pub const fn key(&self) -> (VolumeId, u64) {
-        (self.disk, self.holder)
-    }
-}
-
-/// Who holds the VM's first disk and `other_disks` for the VM with this state volume. Tools that
-/// have borrowed a disk are left out, as are disks that now belong to another VM.
-pub fn holders(
-    tx: &Tx<'_>,
-    state: &VolumeRow,
-    other_disks: impl IntoIterator<Item = VolumeId>,
-) -> Step<Vec<DiskHolder>> {
-    let mut disks = BTreeSet::from_iter(other_disks);
-    disks.extend(first_disk(tx, state)?.map(|(id, _)| id));
-    let mut found = vec![];
-    for disk in disks {
-        let Some(row) = tx.get::<VolumeRow>(&disk)? else { continue };
-        if !row.owner.zip(state.owner.as_ref()).is_some_and(|(owner, vm)| owner.is(vm)) {
-            continue;
-        }
-        if let Some(attach) = row.attached.filter(|attach| attach.owner.is_some()) {
-            let AttachRow { holder, client, description, .. } = attach;
-            let host = access::of(tx, disk)?.writer.unwrap_or(description);
-            found.push(DiskHolder { disk, holder, is_destination: false, client, host });
-        }
-        if let Some(MigrationRow { holder, client, description, host, .. }) = row.migration {
-            let host = host.unwrap_or(description);
-            found.push(DiskHolder { disk, holder, is_destination: true, client, host });
-        }
-    }
-    Ok(found)
 }
 
 /// For a VM's first disk, the state volume.

@@ -7,13 +7,10 @@ use serde::{Deserialize, Serialize};
 /// Exists while the automatic restart of a VM is on. The key is the VM's state volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmRestartRow {
-    /// `None` while no host has reported a running guest, or the last guest was shut down.
+    /// `None` while the VM is shut down.
     pub placement: Option<VmPlacement>,
-    /// The VM's disks and their holders when a host last reported its guest, or else when the
-    /// restart was switched on. Any other holder belongs to a guest that has arrived since.
-    pub known_holders: Vec<(VolumeId, u64)>,
-    /// Whether any host has reported a guest since the restart was switched on.
-    pub was_reported: bool,
+    /// The host to which the guest is migrating.
+    pub destination: Option<VmDestination>,
     /// The most recent attempts to restart it, oldest first.
     pub attempts: Vec<RestartAttempt>,
 }
@@ -30,6 +27,14 @@ pub struct VmPlacement {
     pub memory_bytes: u64,
 }
 
+/// A host whose monitor has reported a QEMU that is waiting for the guest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VmDestination {
+    pub host: String,
+    /// See [`VmPlacement::boot`].
+    pub boot: String,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VmPhase {
     Running,
@@ -38,7 +43,7 @@ pub enum VmPhase {
         /// Random, and not 0.
         attempt: u64,
     },
-    /// The host has not reported that it runs the VM, although nobody has shut the VM down.
+    /// The host is known not to run it any more, although nobody has shut it down.
     Lost,
 }
 

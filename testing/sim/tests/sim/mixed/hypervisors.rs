@@ -16,7 +16,7 @@ use ogee_common::id::AttachEpoch;
 use ogee_common::owner::{DiskId, Owner, OwnerKind};
 use ogee_common::rng;
 use ogee_host::vm::monitor::{
-    GuestSignal, HostSurvey, Hypervisor, LocalGuest, Monitor, MonitorMemory,
+    GuestSignal, HostSurvey, Hypervisor, LocalGuest, Monitor, MonitorMemory, wait_until_reported,
 };
 use ogee_proto::mds::{FreezeOrder, VmOrder};
 use std::cell::{Cell, RefCell, RefMut};
@@ -70,6 +70,14 @@ enum DaemonRequest {
 struct Qemu {
     process: u64,
     is_suspended: bool,
+    /// It is the destination of a migration, and has no guest yet.
+    is_incoming: bool,
+}
+
+impl Qemu {
+    const fn runs(self) -> bool {
+        !self.is_suspended && !self.is_incoming
+    }
 }
 
 /// What a hypervisor loses when its power fails.
@@ -125,7 +133,7 @@ impl Fleet {
     /// The hosts that have a guest, and whether each guest is running.
     pub(super) fn guests(&self) -> Vec<(Host, bool)> {
         let machines = self.machines.borrow();
-        machines.iter().filter_map(|(host, it)| Some((*host, !it.qemu?.is_suspended))).collect()
+        machines.iter().filter_map(|(host, it)| Some((*host, it.qemu?.runs()))).collect()
     }
 
     pub(super) fn power_on(&self, host: Host) {
@@ -153,26 +161,35 @@ impl Fleet {
     pub(super) async fn start_by_hand(&self, host: Host) -> bool {
         let has_disk = self.ask(host, DaemonRequest::Take).await;
         if has_disk {
-            self.boot(host);
+            self.start_qemu(host, false).await;
         }
         has_disk
     }
 
-    fn boot(&self, host: Host) {
-        self.set_qemu(host, Some(Qemu { process: rng::nonzero_u64(), is_suspended: false }));
+    /// Returns when libvirt's hook would.
+    async fn start_qemu(&self, host: Host, is_incoming: bool) {
+        let process = rng::nonzero_u64();
+        self.set_qemu(host, Some(Qemu { process, is_suspended: false, is_incoming }));
+        wait_until_reported(&owner().id, || self.machine(host).memory.clone()).await;
     }
 
-    /// Like `virsh migrate`, up to the moment at which the guest runs at its destination. The
-    /// destination's daemon attaches the disk only with [`Self::finish_migration`].
-    pub(super) async fn migrate(&self, from: Host, to: Host) -> bool {
+    /// Like the first part of `virsh migrate`, which starts a QEMU that waits for the guest.
+    pub(super) async fn begin_migration(&self, from: Host, to: Host) -> bool {
         let Some(source) = self.machine(from).holder.clone() else { return false };
         let expect = DaemonRequest::Expect { boot: source.boot, migrations: source.migrations + 1 };
         let is_expected = self.ask(to, expect).await;
         if is_expected {
-            self.stop_guest(from);
-            self.boot(to);
+            self.start_qemu(to, true).await;
         }
         is_expected
+    }
+
+    /// Lets the guest run at its destination, which attaches the disk only with
+    /// [`Self::finish_migration`].
+    pub(super) fn switch_over(&self, from: Host, to: Host) {
+        self.stop_guest(from);
+        let arrived = self.machine(to).qemu.map(|qemu| Qemu { is_incoming: false, ..qemu });
+        self.set_qemu(to, arrived);
     }
 
     pub(super) async fn finish_migration(&self, to: Host) -> bool {
@@ -271,7 +288,7 @@ impl Fleet {
                 }
                 (DaemonRequest::Expect { boot, migrations }, _) => {
                     let options = AttachOptions { boot, migrations, ..new_holder() };
-                    let is_recorded = self.begin_migration(cluster, &options).await.is_ok();
+                    let is_recorded = self.record_migration(cluster, &options).await.is_ok();
                     self.machine(host).holder = Some(options);
                     is_recorded
                 }
@@ -294,7 +311,7 @@ impl Fleet {
         }
     }
 
-    async fn begin_migration(&self, cluster: &Cluster, options: &AttachOptions) -> Result<()> {
+    async fn record_migration(&self, cluster: &Cluster, options: &AttachOptions) -> Result<()> {
         let (disk, _) = self.volumes.get().expect("the VM exists");
         let (name, as_reader) = (disk.selector(), AttachOptions::default());
         let reader =
@@ -327,7 +344,7 @@ impl Fleet {
     async fn write_for_guest(&self, host: Host, disk: &RefCell<Option<Volume>>) {
         loop {
             sleep(WRITE_INTERVAL).await;
-            let runs = self.machine(host).qemu.is_some_and(|qemu| !qemu.is_suspended);
+            let runs = self.machine(host).qemu.is_some_and(Qemu::runs);
             let Some(volume) = disk.borrow().clone().filter(|_| runs) else { continue };
             let number = self.sent.get() + 1;
             self.sent.set(number);
@@ -406,7 +423,7 @@ impl Hypervisor for SimulatedHypervisor {
     }
 
     async fn boot(&self, _: &VmOrder) -> Result<(), String> {
-        self.fleet.boot(self.host);
+        self.fleet.start_qemu(self.host, false).await;
         Ok(())
     }
 

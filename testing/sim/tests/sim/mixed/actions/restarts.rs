@@ -204,11 +204,18 @@ pub(super) async fn restart_daemons(op: &mut Operator, _vm: usize) -> Result<Out
 }
 
 /// A VM that was shut down stays off, even if its last host then dies. Sometimes that host's daemon
-/// is down already, so that the disk remains attached.
+/// is down already, so that the disk remains attached, or a migration has just failed.
 pub(super) async fn power_guest_off(op: &mut Operator, _vm: usize) -> Result<Outcome> {
     let host = begin(op).await?;
-    let stays_attached = op.rng.random_bool(0.5);
-    op.control.note("shut protected VM down", (host, stays_attached));
+    let [stays_attached, has_failed_migration] = [(); 2].map(|()| op.rng.random_bool(0.5));
+    op.control.note("shut protected VM down", (host, stays_attached, has_failed_migration));
+    if has_failed_migration {
+        let to = other_hypervisor(op, host);
+        ensure!(op.fleet.begin_migration(host, to).await, "the protected VM does not migrate");
+        op.fleet.power_off(to);
+        sleep(SETTLE).await;
+        op.fleet.power_on(to);
+    }
     if stays_attached {
         op.control.order(&[daemon_of(host)], Order::Kill);
     }
@@ -227,6 +234,11 @@ fn any_hypervisor(op: &mut Operator) -> Host {
     HYPERVISORS[op.rng.random_range(0..HYPERVISORS.len())]
 }
 
+fn other_hypervisor(op: &mut Operator, host: Host) -> Host {
+    let others = Vec::from_iter(HYPERVISORS.into_iter().filter(|other| *other != host));
+    others[op.rng.random_range(0..others.len())]
+}
+
 async fn switch_restart(op: &Operator, is_on: bool) -> Result<()> {
     let (_, state) = op.fleet.volumes.get().context("there is no protected VM")?;
     let (mds, request) = (op.mds(0), m::SetVmRestartRequest { volume: state.volume.0, is_on });
@@ -234,23 +246,19 @@ async fn switch_restart(op: &Operator, is_on: bool) -> Result<()> {
     Ok(())
 }
 
-/// Starts the VM by hand on a host that dies or is cut off before its monitor has reported the
-/// guest. Sometimes the restart has been switched on so recently that this monitor does not know.
+/// Starts the VM by hand on a host that dies or is cut off as soon as the start has returned.
 pub(super) async fn fail_after_start(op: &mut Operator, _vm: usize) -> Result<Outcome> {
     let (old, host) = (begin(op).await?, any_hypervisor(op));
-    let [is_newly_protected, dies, loses_leader] = [(); 3].map(|()| op.rng.random_bool(0.5));
-    op.control.note("fail after start", (host, is_newly_protected, dies, loses_leader));
+    let [dies, loses_leader] = [(); 2].map(|()| op.rng.random_bool(0.5));
+    op.control.note("fail after start", (host, dies, loses_leader));
     let storage = [op.control.site(0).mds, chunkservers(op)].concat();
     op.fleet.stop_guest(old);
-    switch_restart(op, !is_newly_protected).await?;
     sleep(SETTLE).await;
-    separate(op, &[host], &storage, true);
-    switch_restart(op, true).await?;
     ensure!(op.fleet.start_by_hand(host).await, "the protected VM does not start");
     if dies {
         op.fleet.power_off(host);
     }
-    separate(op, &[daemon_of(host)], &storage, true);
+    separate(op, &[host, daemon_of(host)], &storage, true);
     let mut until = clock::now() + RESTART_LIMIT;
     if loses_leader {
         // The next leader knows only what is in the log, and measures the takeover time anew.
@@ -270,17 +278,19 @@ pub(super) async fn fail_after_start(op: &mut Operator, _vm: usize) -> Result<Ou
 /// Migrates the guest to a host that dies at once, before or after it has attached the disk. The
 /// source then reports that it no longer has the guest, as it would after a shutdown.
 pub(super) async fn kill_after_migration(op: &mut Operator, _vm: usize) -> Result<Outcome> {
-    let (source, host) = (begin(op).await?, any_hypervisor(op));
-    if host == source {
-        op.control.pause_faults(false);
-        return Ok(Outcome::Skipped);
-    }
-    let attaches = op.rng.random_bool(0.6);
-    op.control.note("power off after migration", (source, host, attaches));
-    ensure!(op.fleet.migrate(source, host).await, "the protected VM does not migrate");
+    let source = begin(op).await?;
+    let host = other_hypervisor(op, source);
+    let [attaches, reboots] = [0.6, 0.3].map(|share| op.rng.random_bool(share));
+    op.control.note("power off after migration", (source, host, attaches, reboots));
+    ensure!(op.fleet.begin_migration(source, host).await, "the protected VM does not migrate");
+    op.fleet.switch_over(source, host);
     ensure!(!attaches || op.fleet.finish_migration(host).await, "the guest gets no disk");
     op.fleet.power_off(host);
-    require_restart(op, host, clock::now() + RESTART_LIMIT).await?;
+    if reboots {
+        sleep(Duration::from_secs(1)).await;
+    } else {
+        require_restart(op, host, clock::now() + RESTART_LIMIT).await?;
+    }
     op.fleet.power_on(host);
     end(op).await
 }
