@@ -7,8 +7,9 @@
 use crate::aligned::{ALIGN, AlignedBuf};
 use crate::error::{DiskError, Result};
 use crate::fault::{self, DiskOp, Faults};
-use crate::io::CacheProbe;
+use crate::io::{CacheProbe, largest_folio_bytes};
 use crate::running_io::{IoGuard, RunningIo};
+use ogee_common::limits::HUGE_PAGE_BYTES;
 use rustix::fs::{FallocateFlags, FsWord, fallocate, fstatfs};
 use rustix::io::{ReadWriteFlags, preadv2};
 use std::fs::{File, OpenOptions};
@@ -297,6 +298,26 @@ impl DataFile {
         crate::io::drop_cached(&self.file, offset, len);
     }
 
+    /// Like [`DataFile::drop_cached`], but widens the range to whole folios, because the kernel
+    /// keeps a folio that lies only partly in the range.
+    pub fn evict(&self, offset: u64, len: u64) {
+        let drop_folios = |folio: u64| {
+            let start = offset - offset % folio;
+            self.drop_cached(start, (offset + len).next_multiple_of(folio) - start);
+        };
+        // Only read-ahead over long runs creates larger folios than writes do.
+        if len < WRITE_STEP {
+            return drop_folios(WRITE_STEP);
+        }
+        let (usual, largest) = (HUGE_PAGE_BYTES as u64, largest_folio_bytes() as u64);
+        drop_folios(usual);
+        // Still larger folios need pages of more than 4 KiB and an unusually long read-ahead. Look
+        // first, because dropping up to 128 MiB for every range would empty the cache.
+        if largest > usual && (self.may_be_cached(offset) || self.may_be_cached(offset + len - 1)) {
+            drop_folios(largest);
+        }
+    }
+
     /// Starts writeback of a range without waiting. This makes nothing durable.
     pub fn start_writeback(&self, offset: u64, len: u64) -> Result<()> {
         crate::io::start_writeback(&self.file, offset, len)
@@ -343,6 +364,22 @@ mod tests {
             f.read_at(&mut buf, 16 << 20).expect_err("beyond the end").kind(),
             DiskErrorKind::Corrupt
         );
+    }
+
+    /// The suite `arm64` runs this with 16 KiB pages and a read-ahead of 32 MiB.
+    #[test]
+    fn a_range_is_evicted_from_the_large_folios_of_read_ahead() {
+        let (_temp, f) = file(None);
+        f.set_size(256 << 20).expect("size");
+        let mut buf = vec![0; 1 << 20];
+        // Folios grow gradually during a sequential read.
+        for mib in 0..160 {
+            f.read_at(&mut buf, mib << 20).expect("read");
+        }
+        let offset = 137 << 20;
+        assert!(f.may_be_cached(offset));
+        f.evict(offset, 64 << 10);
+        assert!(!f.may_be_cached(offset));
     }
 
     #[test]

@@ -63,11 +63,25 @@ pub(crate) fn want_huge_pages(memory: &mut [u8], is_wanted: bool) {
     advise(memory, if is_wanted { libc::MADV_HUGEPAGE } else { libc::MADV_NOHUGEPAGE });
 }
 
+/// The size of the kernel's pages: 4 KiB on x86-64, and 4, 16 or 64 KiB on arm64.
+fn kernel_page_bytes() -> usize {
+    // SAFETY: sysconf takes no pointers.
+    let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
+    usize::try_from(bytes).expect("Linux always reports its page size")
+}
+
+/// The size of the largest folio that the page cache can have: 2, 32 or 128 MiB with pages of 4, 16
+/// or 64 KiB.
+#[must_use]
+pub fn largest_folio_bytes() -> usize {
+    // Linux's MAX_PAGECACHE_ORDER: as many pages as one page table maps, but at most 2,048.
+    let page = kernel_page_bytes();
+    page * (page / size_of::<u64>()).min(2048)
+}
+
 /// Calls madvise for the whole pages inside `memory`. `advice` must leave them accessible.
 fn advise(memory: &mut [u8], advice: libc::c_int) {
-    // SAFETY: sysconf takes no pointers.
-    let page = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
-    let Ok(page @ 1..) = usize::try_from(page) else { return };
+    let page = kernel_page_bytes();
     let before = memory.as_ptr().addr().wrapping_neg() % page;
     let Some(rest) = memory.get_mut(before..) else { return };
     // SAFETY: the range is whole pages inside `memory`, which is borrowed exclusively. They stay
@@ -100,8 +114,7 @@ impl CacheProbe {
     /// Whether the page cache holds the byte at `offset`. `None` if the kernel does not tell.
     pub(crate) fn is_cached(&self, offset: u64) -> Option<bool> {
         let offset = usize::try_from(offset).ok().filter(|offset| *offset < self.len)?;
-        // SAFETY: sysconf takes no pointers.
-        let page = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).ok()?;
+        let page = kernel_page_bytes();
         let start = std::ptr::without_provenance_mut(self.address + offset / page * page);
         let mut state = 0;
         // SAFETY: for one page, mincore writes one byte.

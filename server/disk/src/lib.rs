@@ -34,7 +34,7 @@ pub use data_file::{DataCounters, DataFile};
 pub use device::SimulatedDevice;
 pub use error::{DiskError, DiskErrorKind};
 pub use fault::{DiskOp, Fault, FaultPlan, FaultRule};
-pub use io::release_pages;
+pub use io::{largest_folio_bytes, release_pages};
 pub use log_file::{LogEngine, LogFile, LogWriter};
 pub use meta::{
     Batch, Durability, KeyValue, MemStore, MetaCounters, MetaStore, OverflowStore, RocksStore, Row,

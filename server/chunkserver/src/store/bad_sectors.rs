@@ -8,7 +8,7 @@
 
 use super::extent::{BLOCK_BYTES, Extent};
 use ogee_common::clock::{self, Instant};
-use ogee_common::limits::HUGE_PAGE_BYTES;
+use ogee_disk::largest_folio_bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ use std::time::Duration;
 const SLOW: Duration = Duration::from_millis(250);
 const AVOIDED_FOR: Duration = Duration::from_secs(240);
 const BLOCKS_MAX: usize = 4096;
-/// The largest folio of the page cache.
-const FOLIO_BLOCKS: u64 = HUGE_PAGE_BYTES as u64 / BLOCK_BYTES;
 
-const fn folio_of(block: u64) -> Extent {
-    let first = block - block % FOLIO_BLOCKS;
-    first..first + FOLIO_BLOCKS
+/// The blocks that may share a folio of the page cache with `block`.
+fn folio_of(block: u64) -> Extent {
+    let blocks = largest_folio_bytes() as u64 / BLOCK_BYTES;
+    let first = block - block % blocks;
+    first..first + blocks
 }
 
 #[derive(Debug)]
@@ -86,8 +86,8 @@ impl BadSectors {
 
     /// Whether a buffered read of these blocks could touch a block that is being avoided.
     pub(crate) fn is_near(&self, blocks: &Extent) -> bool {
-        let start = blocks.start - blocks.start % FOLIO_BLOCKS;
-        self.avoids(start..blocks.end.next_multiple_of(FOLIO_BLOCKS))
+        let folio = folio_of(blocks.start);
+        self.avoids(folio.start..blocks.end.next_multiple_of(folio.end - folio.start))
     }
 
     /// How many blocks have failed. One counts again if it fails after a write.
@@ -104,13 +104,16 @@ mod tests {
     async fn a_slow_failure_is_avoided_until_a_write_or_for_a_while() {
         let mut bad = BadSectors::default();
         bad.note_failure(5, Duration::ZERO);
-        bad.note_failure(600, SLOW);
-        bad.note_failure(601, SLOW);
-        bad.note_write(601..602);
-        assert_eq!([5, 600, 601].map(|block| bad.avoids(block..block + 1)), [false, true, false]);
-        assert_eq!([511, 512, 1024].map(|n| bad.is_near(&(n..n + 1))), [false, true, false]);
+        let folio = folio_of(0).end;
+        let (slow, written) = (folio + 88, folio + 89);
+        bad.note_failure(slow, SLOW);
+        bad.note_failure(written, SLOW);
+        bad.note_write(written..written + 1);
+        assert_eq!([5, slow, written].map(|n| bad.avoids(n..n + 1)), [false, true, false]);
+        let is_near = [folio - 1, folio, 2 * folio].map(|n| bad.is_near(&(n..n + 1)));
+        assert_eq!(is_near, [false, true, false]);
         tokio::time::advance(AVOIDED_FOR).await;
-        assert_eq!((bad.avoids(0..1024), bad.count()), (false, 3));
+        assert_eq!((bad.avoids(0..2 * folio), bad.count()), (false, 3));
     }
 
     #[test]
@@ -119,9 +122,9 @@ mod tests {
         bad.note_retry(4);
         bad.note_failure(5, SLOW);
         bad.note_bad_page(5..6);
-        (0..FOLIO_BLOCKS).for_each(|block| bad.note_retry(block));
+        folio_of(0).for_each(|block| bad.note_retry(block));
         assert_eq!((bad.count(), bad.avoids(5..6)), (1, true));
-        bad.note_retry(FOLIO_BLOCKS);
+        bad.note_retry(folio_of(0).end);
         bad.note_write(5..6);
         bad.note_bad_page(5..6);
         assert_eq!(bad.count(), 3);

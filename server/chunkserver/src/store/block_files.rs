@@ -9,7 +9,6 @@ use super::error::{ChunkStoreError, Result};
 use super::extent::{BLOCK_BYTES, SLAB_BLOCKS, SLAB_BYTES};
 use ogee_common::checksum::PAGE;
 use ogee_common::clock;
-use ogee_common::limits::HUGE_PAGE_BYTES;
 use ogee_disk::{DataDir, DataFile};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
@@ -221,14 +220,8 @@ impl BlockFiles {
     /// Like [`BlockFiles::drop_cached`], but widens the range to whole folios, because the kernel
     /// keeps a folio that lies only partly in the range.
     pub(crate) fn evict(&self, first: u64, bytes: usize) {
-        // The largest folio to expect around a short range. Only read-ahead over long runs creates
-        // larger folios than writes do.
-        const WRITTEN_FOLIO_BYTES: usize = 64 << 10;
-        let folio = if bytes < WRITTEN_FOLIO_BYTES { WRITTEN_FOLIO_BYTES } else { HUGE_PAGE_BYTES };
         if let Ok((file, offset)) = self.locate(first) {
-            let start = offset - offset % folio as u64;
-            let end = (offset + bytes as u64).next_multiple_of(folio as u64);
-            file.drop_cached(start, end - start);
+            file.evict(offset, bytes as u64);
         }
     }
 
