@@ -29,6 +29,11 @@ const LINE_CHARS_SHOWN: usize = 160;
 const EXPORT: &str = "test_restore";
 /// With a thread for each CPU, the emulator of QEMU 10 sometimes crashes while a guest boots.
 const TCG: &str = "tcg,thread=single";
+/// Where Debian and Ubuntu, and Fedora and RHEL, install the UEFI firmware for arm64 guests.
+const ARM_FIRMWARE: [&str; 2] =
+    ["/usr/share/qemu-efi-aarch64/QEMU_EFI.fd", "/usr/share/edk2/aarch64/QEMU_EFI.fd"];
+const NATIVE_QEMU: &str =
+    if cfg!(target_arch = "aarch64") { "qemu-system-aarch64" } else { "qemu-system-x86_64" };
 
 /// Options for the boot check.
 #[derive(Debug, Clone, Args)]
@@ -48,8 +53,9 @@ pub struct BootArgs {
     #[arg(long, value_name = "SIZE", default_value = "1G", requires = "boot")]
     #[arg(value_parser = memory_mib)]
     memory: u64,
-    /// The QEMU to use: a path, or a name on PATH
-    #[arg(long, value_name = "PROGRAM", default_value = "qemu-system-x86_64", requires = "boot")]
+    /// The QEMU to use: a path, or a name on PATH. For a guest of another architecture than this
+    /// host, use qemu-system-x86_64 or qemu-system-aarch64
+    #[arg(long, value_name = "PROGRAM", default_value = NATIVE_QEMU, requires = "boot")]
     qemu: PathBuf,
     /// Firmware for disks that do not boot with BIOS, e.g. /usr/share/ovmf/OVMF.fd
     #[arg(long, value_name = "FILE", requires = "boot")]
@@ -64,18 +70,41 @@ fn memory_mib(text: &str) -> Result<u64, ParseBytesError> {
 }
 
 impl BootArgs {
-    /// Checks that QEMU is installed and runs. Called before the test restore changes anything.
+    /// Checks that QEMU runs and has the firmware that it needs. Called before the test restore
+    /// changes anything.
     pub async fn check(&self) -> Result<()> {
         let name = self.qemu.display();
+        let package = if self.is_arm() { "qemu-system-arm" } else { "qemu-system-x86" };
         match Command::new(&self.qemu).arg("--version").stdin(Stdio::null()).output().await {
-            Ok(output) if output.status.success() => Ok(()),
+            Ok(output) if output.status.success() => self.firmware().map(drop),
             Ok(output) => {
                 Err(fail::usage(format!("{name} --version exited with {}", output.status)))
             }
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Err(fail::not_found(format!(
-                "{name} not found; install QEMU (Debian: apt-get install qemu-system-x86), or use --qemu PROGRAM"
+                "{name} not found; install QEMU (Debian: apt-get install {package}), or use --qemu PROGRAM"
             ))),
             Err(e) => Err(e).or_failure(format!("run {name}")),
+        }
+    }
+
+    /// Whether the guest is arm64. A program such as `qemu-kvm`, whose name has no architecture,
+    /// is for that of the host.
+    fn is_arm(&self) -> bool {
+        let name = self.qemu.file_name().unwrap_or_default().to_string_lossy();
+        name.contains("aarch64") || (cfg!(target_arch = "aarch64") && !name.contains("x86_64"))
+    }
+
+    /// The firmware to pass to QEMU, which has a default only for x86.
+    fn firmware(&self) -> Result<Option<&Path>> {
+        if self.firmware.is_some() || !self.is_arm() {
+            return Ok(self.firmware.as_deref());
+        }
+        match ARM_FIRMWARE.into_iter().map(Path::new).find(|file| file.exists()) {
+            Some(file) => Ok(Some(file)),
+            None => Err(fail::not_found(
+                "an arm64 guest needs UEFI firmware; install it (Debian: apt-get install \
+                 qemu-efi-aarch64), or use --firmware FILE",
+            )),
         }
     }
 
@@ -110,7 +139,7 @@ impl BootArgs {
         // The kernel kills QEMU when the spawning thread exits, even after kill -9.
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "KILL", "--"]).arg(&self.qemu);
-        command.args(self.arguments(socket, sector_bytes));
+        command.args(self.arguments(socket, sector_bytes)?);
         // A separate process group keeps Ctrl-C away from QEMU; this process stops it.
         command.process_group(0).kill_on_drop(true);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
@@ -145,12 +174,14 @@ impl BootArgs {
         Err(fail::failure(format!("{why}; last console output (--report FILE has more): {last}")))
     }
 
-    fn arguments(&self, socket: &Path, sector_bytes: u32) -> Vec<OsString> {
+    fn arguments(&self, socket: &Path, sector_bytes: u32) -> Result<Vec<OsString>> {
         let mut words: Vec<OsString> = vec![];
         let mut add = |list: &[&str]| words.extend(list.iter().map(OsString::from));
-        // graphics=off sends firmware and boot loader output to the serial line.
         add(&["-nodefaults", "-display", "none", "-no-reboot", "-serial", "stdio"]);
-        add(&["-M", "q35,graphics=off", "-cpu", "max"]);
+        // graphics=off sends firmware and boot loader output to the serial line. With KVM, the
+        // interrupt controller of an arm64 guest must be of a version that the host has.
+        let machine = if self.is_arm() { "virt,gic-version=max" } else { "q35,graphics=off" };
+        add(&["-M", machine, "-cpu", "max"]);
         match self.accel.as_deref() {
             Some("tcg") => add(&["-accel", TCG]),
             Some(name) => add(&["-accel", name]),
@@ -163,8 +194,10 @@ impl BootArgs {
         add(&["-blockdev", &format!("driver=nbd,node-name=disk,{server},discard=unmap")]);
         let sectors = format!("logical_block_size={sector_bytes},physical_block_size=4096");
         add(&["-device", &format!("virtio-blk-pci,drive=disk,bootindex=0,{sectors}")]);
-        words.extend(self.firmware.iter().flat_map(|file| [OsString::from("-bios"), file.into()]));
-        words
+        if let Some(file) = self.firmware()? {
+            words.extend(["-bios".into(), file.into()]);
+        }
+        Ok(words)
     }
 }
 
