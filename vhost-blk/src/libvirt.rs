@@ -138,10 +138,36 @@ pub enum VirtType {
     Qemu,
 }
 
-/// A whole `<domain>`: an x86-64 machine with one disk and a serial console, and nothing else.
+/// The architecture of a guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Architecture {
+    X86_64,
+    Arm64,
+}
+
+impl Architecture {
+    const HOST: Self = if cfg!(target_arch = "aarch64") { Self::Arm64 } else { Self::X86_64 };
+
+    /// The elements `<os>` and `<features>`. An arm64 machine has no BIOS and no APIC.
+    const fn machine(self) -> &'static str {
+        match self {
+            Self::X86_64 => {
+                "<os>\n  <type arch='x86_64' machine='q35'>hvm</type>\n</os>\n\
+                 <features>\n  <acpi/>\n  <apic/>\n</features>\n"
+            }
+            Self::Arm64 => {
+                "<os firmware='efi'>\n  <type arch='aarch64' machine='virt'>hvm</type>\n</os>\n\
+                 <features>\n  <acpi/>\n</features>\n"
+            }
+        }
+    }
+}
+
+/// A whole `<domain>` for this host's architecture, with only a disk and a serial console.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LibvirtDomain {
     name: String,
+    architecture: Architecture,
     /// Memory in KiB.
     pub memory_kib: u64,
     /// Number of vCPUs.
@@ -160,15 +186,24 @@ impl LibvirtDomain {
             return Err(LibvirtError::DomainName { name: name.to_owned() });
         }
         let name = name.to_owned();
-        Ok(Self { name, memory_kib: 1 << 20, vcpus: 2, virt_type: VirtType::Kvm, disk })
+        Ok(Self {
+            name,
+            architecture: Architecture::HOST,
+            memory_kib: 1 << 20,
+            vcpus: 2,
+            virt_type: VirtType::Kvm,
+            disk,
+        })
     }
 
     /// Returns the XML for `virsh define`.
     pub fn xml(&self) -> String {
-        let Self { name, memory_kib, vcpus, virt_type, disk } = self;
-        let (virt, cpu) = match virt_type {
-            VirtType::Kvm => ("kvm", "  <cpu mode='host-passthrough'/>\n"),
-            VirtType::Qemu => ("qemu", ""),
+        let Self { name, architecture, memory_kib, vcpus, virt_type, disk } = self;
+        let (virt, cpu) = match (virt_type, architecture) {
+            (VirtType::Kvm, _) => ("kvm", "  <cpu mode='host-passthrough'/>\n"),
+            (VirtType::Qemu, Architecture::X86_64) => ("qemu", ""),
+            // QEMU's default is a 32-bit CPU.
+            (VirtType::Qemu, Architecture::Arm64) => ("qemu", "  <cpu mode='maximum'/>\n"),
         };
         let ports = "    <controller type='pci' model='pcie-root-port'/>\n".repeat(ROOT_PORTS);
         format!(
@@ -176,15 +211,7 @@ impl LibvirtDomain {
                <name>{}</name>\n  \
                <memory unit='KiB'>{memory_kib}</memory>\n  \
                <vcpu>{vcpus}</vcpu>\n\
-             {}  \
-               <os>\n    \
-                 <type arch='x86_64' machine='q35'>hvm</type>\n  \
-               </os>\n  \
-               <features>\n    \
-                 <acpi/>\n    \
-                 <apic/>\n  \
-               </features>\n\
-             {cpu}  \
+             {}{}{cpu}  \
                <devices>\n\
              {}    \
                  <controller type='pci' model='pcie-root'/>\n\
@@ -195,6 +222,7 @@ impl LibvirtDomain {
              </domain>\n",
             escaped(name),
             indented(LIBVIRT_MEMORY_BACKING, 2),
+            indented(architecture.machine(), 2),
             indented(&disk.xml(), 4),
         )
     }
@@ -254,6 +282,8 @@ mod tests {
         assert!(second.xml().ends_with(tail), "{}", second.xml());
 
         let mut domain = LibvirtDomain::new("vm1", disk.with_boot_order(1)).unwrap();
+        assert!(domain.xml().contains(&format!("arch='{}'", std::env::consts::ARCH)));
+        domain.architecture = Architecture::X86_64;
         let head = "\
 <domain type='kvm'>
   <name>vm1</name>
@@ -281,6 +311,19 @@ mod tests {
         assert_eq!(xml.matches("pcie-root-port").count(), 8);
         domain.virt_type = VirtType::Qemu;
         assert!(domain.xml().starts_with("<domain type='qemu'>") && !domain.xml().contains("<cpu"));
+
+        domain.architecture = Architecture::Arm64;
+        let machine = "
+  <os firmware='efi'>
+    <type arch='aarch64' machine='virt'>hvm</type>
+  </os>
+  <features>
+    <acpi/>
+  </features>
+  <cpu mode='maximum'/>
+  <devices>
+";
+        assert!(domain.xml().contains(machine), "{}", domain.xml());
     }
 
     #[test]
