@@ -5,6 +5,8 @@
 # two to three times as fast, because it compiles a dozen source files with each compiler run: they
 # share most of their headers. The flags are those of the crate librocksdb-sys. It also saves
 # compiling RocksDB again for each choice of packages (-p).
+#
+# CXX and AR may name a cross toolchain. ROCKSDB_OPTIMISATION=-O0 compiles faster, for tests.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 dir=$1
@@ -40,15 +42,17 @@ flags=(-std=c++20 -fPIC -ffunction-sections -fdata-sections -w -include cstdint 
     -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT
     -DROCKSDB_AUXV_GETAUXVAL_PRESENT -DROCKSDB_FALLOCATE_PRESENT -DROCKSDB_RANGESYNC_PRESENT
     -I"$sys/rocksdb/include" -I"$sys/rocksdb" -I"$sys" -I"$lz4/liblz4/lib")
+# For its checksums. RocksDB checks at run time whether the CPU has these instructions.
+[[ $("${CXX:-g++}" -dumpmachine) != aarch64-* ]] || flags+=(-march=armv8-a+crc+crypto)
 # A compiler needs up to 2 GB here, because it collects garbage rarely.
 flags+=(--param ggc-min-heapsize=1000000)
 jobs=$(awk -v cores="$(nproc)" '/^MemAvailable/ { fit = int($2 / 2100000); print fit < 1 ? 1 : fit < cores ? fit : cores }' /proc/meminfo)
 for group in "$build"/group-*.cc; do
     # A request whose index row is not cached waits for RocksDB, so it is fully optimised.
     # Ogee calls nothing in utilities/: transactions, backups, blob stores.
-    grep -qv /rocksdb/utilities/ "$group" && level=-O2 || level=-O0
+    grep -qv /rocksdb/utilities/ "$group" && level=${ROCKSDB_OPTIMISATION:--O2} || level=-O0
     printf '%s\0' "$level" "$group" -o "$group.o"
 done | GLIBC_TUNABLES=glibc.malloc.hugetlb=1 xargs -0 -n 4 -P "$jobs" "${CXX:-g++}" "${flags[@]}" -c
-ar crs "$dir/librocksdb.a.new" "$build"/*.o
+"${AR:-ar}" crs "$dir/librocksdb.a.new" "$build"/*.o
 mv "$dir/librocksdb.a.new" "$dir/librocksdb.a"
 rm -rf "$build"
