@@ -13,6 +13,7 @@ import socket
 import subprocess
 import tempfile
 import uuid
+from dataclasses import dataclass
 from pathlib import Path
 
 from . import TIMEOUT_SECONDS, Failure
@@ -26,9 +27,8 @@ CACHE = Path(os.environ.get("OGEE_CACHE", Path.home() / ".cache/ogee-vm"), "linu
 KERNELS = ("bookworm", "trixie", "trixie-backports")
 TOOLS = "bash busybox-static coreutils diffutils e2fsprogs grep kmod mount nvme-cli util-linux"
 BOOT_MODULES = "virtio_pci virtio_blk virtio_net virtio_console ext4"
-# vm-tests/scripts/mkimage.sh explains these.
-KERNEL_OPTIONS = ("console=ttyS0 quiet panic=-1 nohz=off highres=off tsc=reliable no_timer_check "
-                  "nokaslr mitigations=off cryptomgr.notests")
+# vm-tests/scripts/mkimage.sh explains these, and those of PC.
+KERNEL_OPTIONS = "quiet panic=-1 nokaslr mitigations=off cryptomgr.notests"
 # Where a guest without `lan_ip` finds this machine's loopback.
 LOOPBACK = "192.0.2.2"
 
@@ -55,6 +55,24 @@ exec switch_root /new /bin/bash -c '
 """
 
 
+@dataclass(frozen=True)
+class Machine:
+    """A kind of emulated machine."""
+
+    # Debian's name for it, and the end of the name of the kernel's package.
+    architecture: str
+    kernel_flavour: str
+    kernel_options: str
+    # The start of QEMU's command line.
+    qemu: str
+
+
+# One thread for all CPUs: see vm-tests/src/qemu.rs.
+PC = Machine("amd64", "cloud-amd64",
+             "console=ttyS0 nohz=off highres=off tsc=reliable no_timer_check",
+             "qemu-system-x86_64 -accel tcg,thread=single -cpu Nehalem,+rdrand -m 1024")
+
+
 def cached(name, make):
     """Returns a folder of the cache. If it is missing, make(folder, scratch_folder) fills it."""
     CACHE.mkdir(parents=True, exist_ok=True)
@@ -74,14 +92,15 @@ def cached(name, make):
 class Apt:
     """apt for one suite, with its own state in `folder`. It takes nothing as installed."""
 
-    def __init__(self, folder, suite):
+    def __init__(self, folder, suite, architecture="amd64"):
         self.archives = folder / "archives"
         keys = "/usr/share/keyrings/debian-archive-keyring.gpg"
         run(f"""cd {folder}; mkdir -p {{lists,archives}}/partial; touch status
-            echo 'deb [arch=amd64 signed-by={keys}] {MIRROR} {suite} main' >sources""")
+            echo 'deb [arch={architecture} signed-by={keys}] {MIRROR} {suite} main' >sources""")
         settings = f"""Dir::Etc::sourcelist={folder}/sources Dir::Etc::sourceparts=-
             Dir::State::lists={folder}/lists Dir::State::status={folder}/status Dir::Cache={folder}
-            Acquire::Languages=none Acquire::Retries=3 APT::Sandbox::User=root"""
+            Acquire::Languages=none Acquire::Retries=3 APT::Sandbox::User=root
+            APT::Architecture={architecture} APT::Architectures={architecture}"""
         self.options = " ".join(f"-o {setting}" for setting in settings.split())
         self.run("apt-get --error-on=any update")
 
@@ -113,38 +132,41 @@ def make_image(folder, file):
     run(f"mke2fs -q -t ext4 -O ^has_journal,^metadata_csum -d {folder} {file} 4G", timeout=None)
 
 
-def kernel(suite):
+def kernel(suite, machine=PC):
     """The folder with `vmlinuz`, `modules.img`, and the modules for booting in their order."""
+    flavour = machine.kernel_flavour
+
     def make(new, scratch):
-        apt, root = Apt(scratch, suite), scratch / "root"
-        needed = apt.run("apt-cache depends --recurse --important linux-image-cloud-amd64")
-        packages = re.findall(r"^linux-\w+-\d\S+-cloud-amd64$", needed, re.MULTILINE)
+        apt, root = Apt(scratch, suite, machine.architecture), scratch / "root"
+        needed = apt.run(f"apt-cache depends --recurse --important linux-image-{flavour}")
+        packages = re.findall(rf"^linux-\w+-\d\S+-{flavour}$", needed, re.MULTILINE)
         apt.run(f"apt-get download {' '.join(packages)}")
         apt.unpack(root)
         [version] = os.listdir(root / "lib/modules")
         steps = run(f"""depmod -b {root} {version}
-            modprobe -d {root} -S {version} --show-depends --all {BOOT_MODULES}""")
+            modprobe -d {root} -S {version} --show-depends --all {BOOT_MODULES}""", timeout=None)
         for number, file in enumerate(dict.fromkeys(re.findall(r"insmod (\S+)", steps))):
             with (lzma.open if file.endswith(".xz") else open)(file, "rb") as module:
                 (new / f"{number:02}.ko").write_bytes(module.read())
         shutil.copy(next(root.rglob("vmlinuz*")), new / "vmlinuz")
         make_image(root / "lib/modules", new / "modules.img")
 
-    return cached(f"kernel-{suite}", make)
+    return cached(f"kernel-{suite}-{flavour}", make)
 
 
-def system(*packages):
+def system(*packages, machine=PC):
     """The image of a root file system with TOOLS and more packages of Debian 13."""
     wanted = " ".join([TOOLS, *packages])
 
     def make(new, scratch):
-        apt, root = Apt(scratch, "trixie"), scratch / "root"
+        apt, root = Apt(scratch, "trixie", machine.architecture), scratch / "root"
         apt.run(f"apt-get install --yes --download-only --no-install-recommends {wanted}")
         apt.unpack(root)
         run(f"ln -sf bash {root}/bin/sh; cp {root}/bin/busybox {new}")
         make_image(root, new / "root.img")
 
-    return cached(f"system-{hashlib.sha256(wanted.encode()).hexdigest()[:12]}", make) / "root.img"
+    digest = hashlib.sha256(wanted.encode()).hexdigest()[:12]
+    return cached(f"system-{machine.architecture}-{digest}", make) / "root.img"
 
 
 class Linux:
@@ -154,10 +176,10 @@ class Linux:
     guest is on the bridge of `make_lan`. Otherwise QEMU makes its connections for it.
     """
 
-    def __init__(self, suite="trixie", name="linux", root=None, lan_ip=None, cpus=1):
+    def __init__(self, suite="trixie", name="linux", root=None, lan_ip=None, cpus=1, machine=PC):
         self.name, self.ip, self.host_id = name, lan_ip, uuid.uuid4()
         self.nqn = f"nqn.2014-08.org.nvmexpress:uuid:{self.host_id}"
-        files = kernel(suite)
+        files, plain = kernel(suite, machine), system(machine=machine)
         if lan_ip:
             run(f"""ip link show {name} || ip tuntap add {name} mode tap
                 ip link set {name} up master lan""")
@@ -169,18 +191,17 @@ class Linux:
         mac = f"02:00:{socket.inet_aton(lan_ip or LOOPBACK).hex(':')}"
         with tempfile.TemporaryDirectory() as scratch:
             run(f"""mkdir {scratch}/boot; cd {scratch}/boot; cat >init; chmod +x init
-                cp {files}/*.ko {system().with_name("busybox")} {verifier()} .
+                cp {files}/*.ko {plain.with_name("busybox")} {verifier()} .
                 ls | cpio -o -H newc >../initrd""", INIT.format(network=network, **vars(self)))
-            # One thread for all CPUs: see vm-tests/src/qemu.rs.
-            command = f"""setpriv --pdeathsig KILL qemu-system-x86_64 -nodefaults -display none
-                -no-reboot -accel tcg,thread=single -cpu Nehalem,+rdrand -smp {cpus} -m 1024
+            command = f"""setpriv --pdeathsig KILL {machine.qemu} -nodefaults -display none
+                -no-reboot -smp {cpus}
                 -kernel {files}/vmlinuz -initrd {scratch}/initrd -serial stdio -snapshot
-                -drive file={root or system()},format=raw,if=virtio
+                -drive file={root or plain},format=raw,if=virtio
                 -drive file={files}/modules.img,format=raw,if=virtio
                 -netdev {netdev},id=net -device virtio-net-pci,netdev=net,mac={mac},romfile=
                 -chardev socket,id=shell,path={scratch}/shell,server=on
                 -device virtio-serial -device virtserialport,chardev=shell -append""".split()
-            self.qemu = Daemon(name, [*command, KERNEL_OPTIONS])
+            self.qemu = Daemon(name, [*command, f"{machine.kernel_options} {KERNEL_OPTIONS}"])
             self.shell = socket.socket(socket.AF_UNIX)
 
             def connected():

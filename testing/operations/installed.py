@@ -18,7 +18,10 @@ USERS = ("ogee", "ogee-host", "ogee-service")
 
 
 class InstalledHost:
-    def __init__(self, number):
+    """`program` replaces OGEE_BIN on this host."""
+
+    def __init__(self, number, program=None):
+        self.program = program
         self.name, self.ip = f"node{number}", f"{SUBNET}.{number}"
         self.root = Path(self.name).absolute()
         self.data = self.root / "srv/disk1/ogee"
@@ -41,13 +44,17 @@ class InstalledHost:
             rm -rf etc var; mkdir -p etc var/lib; cp /etc/ld.so.cache etc""")
         (self.root / "etc/passwd").write_text("".join(f"{u}:x:0:0::/:/bin/false\n" for u in USERS))
 
+    def command(self, line):
+        usual, *arguments = command(line)
+        return [*self.enter, self.program or usual, *arguments]
+
     def attempt(self, line):
         feed_watchdog()
-        return capture([*self.enter, *command(line)])
+        return capture(self.command(line))
 
     def ogee(self, line):
         feed_watchdog()
-        return json.loads(run([*self.enter, *command(f"--json {line}")]))
+        return json.loads(run(self.command(f"--json {line}")))
 
     def refuses(self, line, words):
         done = self.attempt(line)
@@ -56,7 +63,7 @@ class InstalledHost:
 
     def start(self, kind, config):
         line = f"daemon {kind} --config /etc/ogee/{config}"
-        return Daemon(f"{self.name}-{kind}", [*self.enter, *command(line)])
+        return Daemon(f"{self.name}-{kind}", self.command(line))
 
     def start_mds(self):
         self.mds = self.start("mds", "mds.toml")

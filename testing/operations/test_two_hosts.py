@@ -25,8 +25,7 @@ class Guest(Writer):
     def __init__(self, host, volume, mib):
         host.ogee(f"volume create {volume} --size {mib}M")
         socket = str(Path(f"{volume}.sock").absolute())
-        serve = command(f"daemon nbd {volume} --socket {socket}")
-        self.server = Daemon(volume, [*host.enter, *serve])
+        self.server = Daemon(volume, host.command(f"daemon nbd {volume} --socket {socket}"))
         self.server.wait_to_say("ready:")
         disk = Volume(volume, bytearray(mib * MIB)).connect(f"nbd+unix:///{volume}?socket={socket}")
         disk.sweep("write")
