@@ -102,7 +102,7 @@ const ACTIONS: &[Action] = &[
     action!(Restarts, 0.6, 1, restarts::lose_mds),
     action!(Restarts, 0.5, 1, restarts::restart_daemons),
     action!(Restarts, 0.4, 1, restarts::power_guest_off),
-    action!(Restarts, 0.6, 1, restarts::fail_after_start),
+    action!(Restarts, 0.9, 1, restarts::fail_after_start),
     action!(Restarts, 0.6, 1, restarts::kill_after_migration),
     action!(Restarts, 0.5, 1, restarts::protect_cut_off_guest),
 ];
