@@ -26,6 +26,7 @@ const DISASTER_SEEDS: u64 = 3;
 const MIXED_SEEDS: u64 = 10;
 /// Enough seeds of the mixed profile to include every action.
 const QUICK_SEEDS: u64 = 50;
+const QUICK_RESTART_SEEDS: u64 = 4;
 /// The injected bugs: name, and the profile in which they are looked for.
 const BUGS: [(&str, InjectedBug, &str); 44] = [
     ("ack-before-flush", InjectedBug::AckBeforeFlush, "faults"),
@@ -176,8 +177,10 @@ const BATCHES: [(&str, u64, u64); 12] = [
 fn quick_trials() -> Vec<Trial> {
     let mut trials = vec![trial("quick::mixed_seeds_take_every_action", || {
         // Other seeds than those of `make test-system`.
-        let summaries =
-            run_seeds(1001, QUICK_SEEDS, 1, &["mixed"])?.into_values().collect::<String>();
+        let mixed = run_seeds(1001, QUICK_SEEDS, 1, &["mixed"])?;
+        // Few of those seeds have a protected VM, and each has time for only some of its actions.
+        let restarts = run_seeds(1, QUICK_RESTART_SEEDS, 1, &["restarts"])?;
+        let summaries = String::from_iter(mixed.into_values().chain(restarts.into_values()));
         let is_missing = |name: &&str| !summaries.contains(&format!("{name:?}:"));
         let missing =
             Vec::from_iter(mixed::action_names().chain([CORRUPT_PAGES]).filter(is_missing));
