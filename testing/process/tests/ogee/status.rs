@@ -60,7 +60,9 @@ fn a_mistyped_zone_gets_a_warning_from_status_and_from_a_daemon() {
     cluster.logs().expect(WARNING);
     let socket = cluster.path("disk.sock").display().to_string();
     let args = ["daemon", "vhost-blk", "disk", "--socket", &socket];
-    let daemon = cluster.spawn_with(&args, &[("OGEE_ZONE", "zone1")]).expect("started");
+    // Unlike the host daemon, this one logs nothing while it opens its volume, unless asked to.
+    let environment = [("OGEE_ZONE", "zone1"), ("OGEE_LOG", "warn")];
+    let daemon = cluster.spawn_with(&args, &environment).expect("started");
     daemon.wait_output(WARNING).expect("a warning");
     drop(daemon);
     cluster.shut_down().expect("a clean shutdown");
