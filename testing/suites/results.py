@@ -1,17 +1,20 @@
 """Records the results of suites, and decides whether a result still applies to the checkout.
 
 A result carries a fingerprint of the suite's inputs: every file in the commit, except the documents
-that its tests do not read. It is current only while that fingerprint is unchanged, and only if no
-input had uncommitted changes, either during the run or now.
+that its tests do not read and the Python rigs that it does not use. It is current only while that
+fingerprint is unchanged, and only if no input had uncommitted changes, during the run or now.
 """
 
 import hashlib
 import json
+import re
 import subprocess
 from dataclasses import asdict, dataclass
 from fnmatch import fnmatch
 
 DOCUMENTS = ["*.md", "docs/*.png", "docs/bench/*", "docs/book.toml"]
+# A rig is a Python package below `testing` whose __init__.py matches this.
+DEFINES_RIG = r"(?m)^RIG = "
 PASSED, PARTIAL, FAILED, SKIPPED = "passed", "partial", "failed", "skipped"
 
 
@@ -27,11 +30,22 @@ class Result:
     seconds: int
 
 
-def is_input(path, suite):
-    def matches(patterns):
-        return any(fnmatch(path, pattern) for pattern in patterns)
+def rig_imports(root):
+    """Maps the name of each rig to the top-level names that its files import."""
+    def imports(folder):
+        code = "\n".join(file.read_text() for file in folder.rglob("*.py"))
+        return set(re.findall(r"(?m)^\s*(?:from|import) (\w+)", code))
 
-    return not matches(DOCUMENTS) or matches(suite.reads.split())
+    return {init.parent.name: imports(init.parent) for init in root.glob("testing/*/__init__.py")
+            if re.search(DEFINES_RIG, init.read_text())}
+
+
+def unused_rigs(suite, imports):
+    """The rigs that a suite's row in the table neither names nor reaches through imports."""
+    used = set(re.findall(r"testing/(\w+)", f"{suite.steps} {suite.install} {suite.reads}"))
+    while more := {name for rig in used for name in imports.get(rig, ())} - used:
+        used |= more
+    return imports.keys() - used
 
 
 class Checkout:
@@ -49,12 +63,21 @@ class Checkout:
             self.changed = [line[3:] for line in changes.split("\0")[:-1]]
         except (OSError, subprocess.CalledProcessError):
             self.commit, self.files, self.changed = "none", [], []
+        self.rig_imports = rig_imports(root)
 
     def fingerprint(self, suite):
         """None if one of the suite's inputs has uncommitted changes."""
-        if not self.files or any(is_input(path, suite) for path in self.changed):
+        unused = [*DOCUMENTS, *(f"testing/{rig}/*" for rig in unused_rigs(suite, self.rig_imports))]
+
+        def is_input(path):
+            def matches(patterns):
+                return any(fnmatch(path, pattern) for pattern in patterns)
+
+            return not matches(unused) or matches(suite.reads.split())
+
+        if not self.files or any(map(is_input, self.changed)):
             return None
-        inputs = [line for line in self.files if is_input(line.split("\t", 1)[1], suite)]
+        inputs = [line for line in self.files if is_input(line.split("\t", 1)[1])]
         return hashlib.sha256("\0".join(inputs).encode()).hexdigest()[:16]
 
 

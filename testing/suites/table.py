@@ -80,7 +80,8 @@ class Suite:
     # The make target that builds what the steps test: programs, libraries, build or
     # release. With `compilers`, the steps compile it themselves.
     build: str = ""
-    # Patterns of the documents that its tests read. Other documents cannot affect its result.
+    # Patterns of the documents that its tests read, and of the Python rigs that it uses without
+    # naming them in a step. Other documents and rigs cannot affect its result.
     reads: str = ""
     # Whether it leaves out the tests that need MinIO where that cannot be installed.
     wants_minio: bool = False
@@ -245,7 +246,8 @@ SUITES = [
           [pytest("soak")],
           needs="root", install=packages("soak"), build="release"),
     Suite("fresh", LONG, "`make demo test test-system` as an ordinary user of a new Debian 13",
-          ["scripts/try-fresh.sh {args}"], needs="root", install=packages("image")),
+          ["scripts/try-fresh.sh {args}"], needs="root", install=packages("image"),
+          reads="testing/bench/* testing/csi/* testing/operations/*"),
 ]
 
 BENCHMARKS = [

@@ -66,6 +66,17 @@ def test_a_commit_outdates_a_result_unless_it_changes_only_unread_documents(proj
         assert project.run(suite) == (True, ["a"])
 
 
+def test_a_change_to_a_rig_outdates_only_the_suites_that_use_it(project):
+    project.commit("""mkdir testing; cd testing; mkdir a b c harness; touch harness/__init__.py
+        for rig in a b c; do echo 'RIG = 1' >$rig/__init__.py; done
+        echo 'from b import x' >a/test.py; echo 'import c' >b/x.py; cd ..""")
+    suites = [project.suite(rig, f"true testing/{rig}") for rig in "abc"] + [project.suite("rust")]
+    project.run(*suites)
+    for folder, outdated in ("a", "a"), ("b", "a b"), ("c", "a b c"), ("harness", "a b c rust"):
+        project.commit(f"echo x >testing/{folder}/data")
+        assert project.run(*suites) == (True, outdated.split())
+
+
 @pytest.mark.parametrize("edit", ["echo x >code.rs", "touch new.rs", "git mv code.rs code.md"])
 def test_uncommitted_code_has_no_current_result(project, edit):
     before, during = project.suite("before"), project.suite("during")
