@@ -198,7 +198,8 @@ pub(super) fn objections(root: Node<'_, '_>, rules: &HostRules) -> Vec<Objection
         let mut names = BTreeSet::new();
         for node in parent.children().filter(Node::is_element) {
             let name = node.tag_name().name();
-            // We read the first of two such elements, and libvirt may read both.
+            // Refuse duplicates of these elements, because our code looks only at the first, while
+            // libvirt may use both.
             let is_unique =
                 parent == root || ["source", "host", "nvram", "backend"].contains(&name);
             match check(node, rules) {
@@ -224,7 +225,8 @@ fn path_of(node: Node<'_, '_>) -> String {
     if names.is_empty() { node.tag_name().name().to_owned() } else { names.join("/") }
 }
 
-/// libvirt ignores the namespace of an attribute, so one with a namespace could hide another.
+/// Whether an attribute has no namespace. libvirt ignores namespaces of attributes, so it could use
+/// the value of `x:file` where we have checked that of `file`.
 fn is_plain(attribute: &Attribute<'_, '_>) -> bool {
     attribute.namespace().is_none()
 }
@@ -286,7 +288,8 @@ fn check_attributes(node: Node<'_, '_>, allowed: &[&str]) -> Result<(), String> 
 
 /// Checks the paths and names in an element whose form is allowed.
 fn check_meaning(node: Node<'_, '_>, path: &str, rules: &HostRules) -> Result<(), String> {
-    // libvirt joins the pieces of a text that a comment divides.
+    // Do not accept text that is split by an XML comment. We would check only the first piece, but
+    // libvirt joins them all.
     let text = if node.children().count() > 1 { None } else { Some(node.text().unwrap_or("")) };
     let require = |is_safe: bool, why: &str| if is_safe { Ok(()) } else { Err(why.to_owned()) };
     let is_firmware = |file: &str| file.is_empty() || is_within(file, &FIRMWARE_FOLDERS);

@@ -34,7 +34,8 @@ pub(super) async fn run(context: &Context, vm: &VmArgs, new: &str) -> Result<()>
     let snapshots = draft.client.create_snapshot_group(&wanted).await?;
     let made = make(&mut draft, &domain, xml, sources.iter().zip(&wanted)).await;
     for snapshot in &snapshots {
-        // An operator may not delete permanently.
+        // Delete the temporary snapshot permanently. The operator role may not do that, so fall
+        // back to moving it to the trash.
         let permanently = DeleteOptions::new().permanently(true);
         if draft.client.delete_snapshot(snapshot, &permanently).await.is_err()
             && draft.client.delete_snapshot(snapshot, &DeleteOptions::new()).await.is_err()
@@ -66,7 +67,7 @@ async fn make(
     let mut first = None;
     for (index, ((target, spec), (source, snapshot))) in domain.writable().zip(sources).enumerate()
     {
-        // The folder decides the tenant.
+        // Put the clone in its source's folder, so that it belongs to the same tenant.
         let folder = source.path.trim_end_matches(|c| c != '/');
         let new = &draft.owner.name;
         let path = match (index, target) {

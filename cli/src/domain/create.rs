@@ -36,7 +36,8 @@ const DEFAULTS: [(&[&str], &str); 4] = [
     // The boot loader of an image may want a screen, even if nobody sees it.
     (&["--graphics", "--nographics", "--vnc", "--video"], "--video=vga"),
 ];
-/// With these, virt-install would not define the domain that owns the volumes.
+/// Options of virt-install that the user may not pass, because virt-install would then not define a
+/// domain with the name and UUID that are recorded as the owner of the new volumes.
 const REFUSED: [&str; 7] =
     ["--name", "-n", "--uuid", "--transient", "--print-xml", "--dry-run", "--reinstall"];
 
@@ -78,7 +79,8 @@ pub(crate) struct CreateArgs {
 }
 
 impl CreateArgs {
-    /// If virt-install gets this option: what follows it.
+    /// The value of `option` among the user's options for virt-install, or `None` if it is not
+    /// given.
     fn passed(&self, option: &str) -> Option<&str> {
         let mut words = self.options.iter();
         let word = words.find(|word| word.split('=').next() == Some(option))?;
@@ -141,7 +143,7 @@ pub(super) async fn run(context: &Context, mut args: CreateArgs) -> Result<()> {
     draft.finish(made).await
 }
 
-/// Returns whether the VM runs.
+/// Creates the volumes and the domain. Returns whether the VM was also started.
 async fn make(draft: &mut DraftVm, args: &CreateArgs) -> Result<bool> {
     let image = |file| seed::image(&draft.owner, file, args.network_config.as_deref());
     let seed_image = args.cloud_init.as_deref().map(image).transpose()?;
@@ -158,7 +160,8 @@ async fn make(draft: &mut DraftVm, args: &CreateArgs) -> Result<bool> {
         devices.push(format!("--sysinfo=system.serial={}", seed::serial(&draft.owner)));
     }
     let mut options = Vec::from_iter(devices.iter().map(String::as_str));
-    // With NBD too, so that a vhost-user disk can be plugged in.
+    // vhost-user needs shared guest memory. Request it even if the disks use NBD, so that a
+    // vhost-user disk can be hotplugged later.
     options.push("--memorybacking=source.type=memfd,access.mode=shared");
     for (names, default) in DEFAULTS {
         options.extend(names.iter().all(|name| args.passed(name).is_none()).then_some(default));

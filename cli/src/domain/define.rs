@@ -39,7 +39,7 @@ Examples:
 The domain is defined from the copy that Ogee has stored, and boots with its UEFI variables and TPM.
 A VM that is defined here and has not run elsewhere also starts with virsh start.";
 
-/// A message names so many objections.
+/// The maximum number of objections to a definition that an error message lists.
 const OBJECTIONS_SHOWN: usize = 4;
 
 #[derive(Debug, Clone, Default, Args)]
@@ -83,7 +83,8 @@ pub(crate) struct PreparedDefinition {
     pub xml: String,
     pub domain: Domain,
     stored: StoredState,
-    /// What other hosts should get instead of the stored definition, if that has changed.
+    /// The adapted definition without this host's paths, if it differs from the stored one. It must
+    /// then be written to the state volume, so that other hosts get it too.
     replacement: Option<String>,
     /// The state volume was copied from another VM.
     is_copy: bool,
@@ -120,9 +121,10 @@ impl VmHost {
         })
     }
 
-    /// Adapts and checks the definition in a state volume, and changes nothing. `restored` has the
-    /// new ids of disks that have been restored. With `local`, this host's present definition, the
-    /// parts that it has too are trusted.
+    /// Adapts the definition in a state volume to this host and checks it, without changing
+    /// anything. `restored` maps the old ids of restored disks to their new ids. `local` is this
+    /// host's present definition of the VM; an element that it already contains raises no
+    /// objection.
     pub(crate) async fn prepare(
         &self,
         volume: &mds::Volume,
@@ -189,7 +191,9 @@ impl VmHost {
         Ok(PreparedDefinition { xml, domain, stored, replacement, is_copy })
     }
 
-    /// The hook overwrites the firmware files, so this host chooses where they are.
+    /// Replaces the paths of the UEFI variables and TPM state with paths that this host chooses.
+    /// The libvirt hook overwrites those files, so an untrusted definition must not be able to name
+    /// them.
     fn with_local_paths(
         &self,
         xml: &str,
@@ -224,7 +228,8 @@ impl VmHost {
             self.require_same_vm(&local.domain, volume).await?;
         }
         if local.as_ref().is_some_and(|it| it.domain.state == Some(volume.disk())) {
-            // An edit of the last second may not have been stored yet.
+            // Store the local definition first, because the VM monitor polls only once a second and
+            // may not have stored a recent edit yet.
             keeper.store(&vm.id, GuestPresence::Absent).await?;
         }
         let PreparedDefinition { xml, domain, stored, replacement, is_copy } =
@@ -245,12 +250,14 @@ impl VmHost {
             virsh(&["define", "/dev/stdin"], &xml)
         };
         blocking("run virsh", define).await?;
-        // libvirt has filled in defaults, such as new MAC addresses, which a copy must keep.
+        // For a copy, treat the new local definition as an edit, so that it gets stored. libvirt
+        // has filled in defaults, such as new MAC addresses, which the copy must keep.
         keeper.accept_definition(&domain, volume.disk(), stored_id, is_copy).await?;
         Ok(domain)
     }
 
-    /// A tenant can give its VM the UUID of another, and must not replace that VM's definition.
+    /// Fails unless the local domain with this UUID uses the same state volume or one of the VM's
+    /// disks. Otherwise a tenant could replace another VM's definition by reusing its UUID.
     async fn require_same_vm(&self, local: &Domain, volume: &mds::Volume) -> Result<()> {
         if local.state == Some(volume.disk()) {
             return Ok(());
@@ -268,7 +275,8 @@ impl VmHost {
         )))
     }
 
-    /// [`VmHost::define`] for a command, which may also relink the state volume.
+    /// Like [`VmHost::define`], but refuses a VM that is running here, and updates the labels that
+    /// link the state volume to the VM's first disk.
     pub(super) async fn define_for_command(
         &self,
         volume: &mds::Volume,
@@ -328,14 +336,15 @@ fn set_socket(edit: &mut XmlEdit<'_, '_>, disk: Node<'_, '_>, socket: &Path) {
 }
 
 pub(super) enum FoundDisk {
-    /// The VM may use it, under this id.
+    /// The VM may use the disk, which now has this id.
     Own(DiskId),
-    /// It is the volume with this path.
+    /// The id refers to the volume with this path, which does not belong to the VM.
     Foreign(String),
     Missing,
 }
 
-/// What a disk id in the definition of the VM with the state volume `state` means now.
+/// Finds the disk that an id in a stored definition refers to now, and whether the VM may use it.
+/// `state` is the VM's state volume. If the VM has a restored copy of the disk, that is accepted.
 pub(super) async fn find_disk(
     mds: &MdsClient,
     state: &mds::Volume,
@@ -367,7 +376,8 @@ pub(super) async fn find_disk(
     })
 }
 
-/// Whether everybody who can write the state volume can read this disk anyway.
+/// Whether everybody who can write the state volume can read this disk anyway, so that naming it in
+/// a definition gives them no new access.
 async fn is_public(
     mds: &MdsClient,
     state: &mds::Volume,

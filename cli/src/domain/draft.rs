@@ -30,7 +30,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 pub(super) struct DraftVm {
     pub owner: Owner,
-    /// Of the daemon's sockets.
+    /// The folder of the host daemon's sockets.
     pub folder: PathBuf,
     control: PathBuf,
     pub cluster: Cluster,
@@ -53,7 +53,8 @@ impl DraftVm {
                 return Err(fail::conflict(format!("the domain {wanted} exists; choose another")));
             }
         }
-        // The handler stays, so we finish even if the terminal goes away.
+        // Ignore SIGHUP from now on, so that the command finishes even if its terminal is closed.
+        // tokio keeps the handler installed after the stream is dropped.
         drop(signal(SignalKind::hangup()).or_failure("handle SIGHUP")?);
         let cluster = context.cluster()?;
         Ok(Self {
@@ -69,7 +70,8 @@ impl DraftVm {
         })
     }
 
-    /// Takes the outcome of the call that made a volume. Makes it the VM's, on these hosts.
+    /// Records a newly created volume so that it is removed after a failure, makes the VM its
+    /// owner, and assigns it to `hosts`. `made` is the result of the call that created the volume.
     pub(super) async fn add(
         &mut self,
         made: Result<VolumeInfo, ogee_sdk::Error>,
@@ -98,7 +100,8 @@ impl DraftVm {
         tokio::select! {
             done = &mut tool => done?,
             () = self.signals.wait() => {
-                // If we killed it, nobody would know the files that it has made.
+                // Let the tool finish. If we killed it, the files that it has created would belong
+                // to no domain, and we could not remove them.
                 self.out.warn(&format!("waiting for {program}, to undo its work; Ctrl-C kills it"));
                 return unless_stopped(&mut self.signals, tool).await.and(Err(fail::interrupted()));
             }
@@ -106,7 +109,8 @@ impl DraftVm {
         Domain::load(id, &self.folder).context(format!("after {program}"))
     }
 
-    /// Gives the new domain its state volume, unless the system's libvirt is not the one in use.
+    /// Gives the new domain its state volume. Does nothing unless virsh talks to the system's
+    /// libvirt, because the state is read from that instance's files.
     pub(super) async fn add_state(
         &mut self,
         domain: &Domain,
@@ -128,7 +132,8 @@ impl DraftVm {
         launch::start_until(domain, &self.control, &[], self.signals.wait()).await
     }
 
-    /// Prints the new VM, or removes it. `made` says whether it was started.
+    /// Prints the new VM if `made` is `Ok`, and otherwise removes everything that was created. The
+    /// value in `made` says whether the VM was started.
     pub(super) async fn finish(mut self, made: Result<bool>) -> Result<()> {
         let made = self.signals.wait().now_or_never().map_or(made, |()| Err(fail::interrupted()));
         let started = match made {
@@ -152,7 +157,8 @@ impl DraftVm {
             left.push(format!("virsh destroy {0}; virsh undefine --nvram {0}", self.owner.id));
         }
         for volume in &self.volumes {
-            // An operator may not delete permanently.
+            // The operator role may not delete permanently, so fall back to moving the volume to
+            // the trash.
             let options = DeleteOptions::new().force(true);
             if self.client.delete_volume(volume, &options.clone().permanently(true)).await.is_err()
                 && self.client.delete_volume(volume, &options).await.is_err()
@@ -166,7 +172,7 @@ impl DraftVm {
         error.followed_by(&format!("to remove what is left: {}", left.join("; ")))
     }
 
-    /// Also removes the image files that the tool has made for it.
+    /// Removes the domain, with any image files that virt-install or virt-clone created for it.
     fn remove_domain(&self) -> Result<()> {
         let domain = Domain::load(&self.owner.id, &self.folder)?;
         if domain.is_active {

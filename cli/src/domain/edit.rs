@@ -64,7 +64,8 @@ impl<'a, 'x> XmlEdit<'a, 'x> {
         }
     }
 
-    /// Makes it the domain of another VM. libvirt chooses new MAC addresses.
+    /// Gives the domain the name and UUID of `vm`, and removes its MAC addresses, so that libvirt
+    /// generates new ones.
     pub(super) fn set_identity(&mut self, vm: &Owner) {
         self.set_text_of("name", &vm.name);
         self.set_text_of("uuid", &vm.id);
@@ -74,7 +75,8 @@ impl<'a, 'x> XmlEdit<'a, 'x> {
         self.remove(entries.filter(|entry| entry.attribute("name") == Some("uuid")));
     }
 
-    /// Tells the guest that its disks have gone back in time, if it has a generation id.
+    /// Changes the VM generation id, if the domain has one. A new value tells the guest that it was
+    /// cloned or rolled back.
     pub(super) fn set_generation(&mut self, uuid: &str) {
         self.set_text_of("genid", uuid);
     }
@@ -95,7 +97,7 @@ impl<'a, 'x> XmlEdit<'a, 'x> {
         }
     }
 
-    /// Names another state volume, if the domain names one.
+    /// Replaces the id of the state volume in the domain's metadata, if there is one.
     pub(super) fn set_state_volume(&mut self, disk: DiskId) {
         if let Some(node) = metadata(self.root, STATE_NAMESPACE) {
             self.set_attribute(node, "disk", disk);

@@ -53,7 +53,8 @@ pub(super) async fn run(context: &Context, args: &ExportArgs) -> Result<()> {
     if folder.read_dir().is_ok_and(|mut files| files.next().is_some()) {
         return Err(fail::conflict(format!("{} is not empty; choose another", folder.display())));
     }
-    // QEMU must be able to pass through it. The files themselves are private.
+    // Let other users traverse the folder, so that QEMU can reach the files. The files themselves
+    // are private.
     create_folder(&folder, 0o711)?;
     let ids = Vec::from_iter(volumes.iter().map(|volume| id_text(volume.id)));
     let write =
@@ -61,7 +62,8 @@ pub(super) async fn run(context: &Context, args: &ExportArgs) -> Result<()> {
     if let Some(name) = &args.snapshot {
         let mut snapshots = vec![];
         for id in &ids {
-            // A disk that was added later has no such snapshot, and is not in that definition.
+            // Skip a volume without this snapshot. A disk that was added after the snapshot has
+            // none, and is not in the snapshot's definition either.
             snapshots.extend(find_snapshot(mds, id, name).await.ok());
         }
         return write(snapshots).write_all(&state).await;
@@ -76,7 +78,8 @@ pub(super) async fn run(context: &Context, args: &ExportArgs) -> Result<()> {
         never = renew_snapshots(mds, &taken) => match never {},
     };
     for id in &ids {
-        // Otherwise the cluster deletes it after a minute.
+        // Ignore a failure, because the MDS deletes a temporary snapshot a minute after we stop
+        // renewing it.
         drop(delete_snapshot(mds, id, &name).await);
     }
     done
@@ -181,7 +184,7 @@ impl Export<'_> {
     }
 }
 
-/// Makes a disk of Ogee a qcow2 file, and keeps what the guest sees of it.
+/// Points an Ogee disk in the XML at a qcow2 file, and keeps the settings that the guest sees.
 fn use_file(edit: &mut XmlEdit<'_, '_>, disk: Node<'_, '_>, file: &Path) {
     let text = disk.document().input_text();
     let is_replaced =

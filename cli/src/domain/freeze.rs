@@ -1,14 +1,17 @@
-//! Freezes a guest's file systems through its agent, and always thaws them.
+//! Freezes a guest's file systems through its QEMU guest agent, and always thaws them.
 //!
-//! A second process, the *guard*, does both. It has a session of its own and never talks to the
-//! cluster. It thaws when the command closes its standard input, which also happens when the
-//! command dies; on SIGTERM; and when its time is up.
+//! The command starts a separate process, `ogee daemon freeze-guard`, for both steps, so that the
+//! guest is thawed even if the command is killed. This *guard process* has its own session and
+//! never talks to the cluster. It thaws the guest when its standard input closes (which also
+//! happens when the command dies), on SIGTERM, or when its time limit expires.
 //!
 //! Invariants:
-//! - The guard waits for the answer to its freeze however long that takes, so its thaw comes later.
-//! - It thaws only if the guest was thawed before, and its own freeze was not refused.
-//! - A freeze has *held* only if the command released it before the thaw began, and the thaw found
-//!   as many file systems frozen as the freeze had left.
+//! - The guard process waits for the reply to its freeze request however long that takes, so the
+//!   thaw cannot overtake the freeze.
+//! - It thaws only a freeze that may be its own: the guest was not frozen before, and the request
+//!   was not refused.
+//! - A freeze has *held* only if the command asked for the thaw before the thaw began, and the thaw
+//!   found all file systems still frozen.
 
 use super::tools::virsh;
 use crate::Result;
@@ -29,12 +32,14 @@ use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 
-/// How long the guard tries to thaw. The guest may be paused, or libvirt may be down.
+/// How long the guard process keeps trying to thaw the guest. This is long because the guest may be
+/// paused, or libvirt may be down.
 const THAW_LIMIT: Duration = Duration::from_secs(24 * 3600);
 /// How long the command waits for the thaw.
 const THAW_REPORT_LIMIT: Duration = Duration::from_secs(60);
-/// libvirt's words for a command that the agent refused, and for one that never got its turn. An
-/// agent that fails halfway thaws by itself. After any other error the guest may be frozen.
+/// Parts of libvirt's error messages that prove that the guest is not frozen: the agent refused the
+/// request (and has thawed whatever it froze), or libvirt never sent it. After any other error the
+/// guest may be frozen, and must be thawed.
 const REFUSALS: [&str; 2] =
     ["unable to execute QEMU agent command", "cannot acquire state change lock"];
 
@@ -46,7 +51,7 @@ pub(crate) struct GuardArgs {
     seconds: u64,
 }
 
-/// A line from the guard to the command.
+/// A line of JSON that the guard process prints for the command that started it.
 #[derive(Debug, Serialize, Deserialize)]
 enum GuardReport {
     Frozen,
@@ -63,7 +68,8 @@ pub(crate) struct FrozenGuest {
 }
 
 impl FrozenGuest {
-    /// Waits up to `seconds` for the freeze, which then lasts for at most as long.
+    /// Freezes the guest's file systems. `seconds` limits both the wait for the freeze and the time
+    /// for which the guest then stays frozen.
     pub(crate) async fn freeze(uuid: &str, seconds: u64) -> Result<Self> {
         let mut command = Command::new(program());
         command.args(["daemon", "freeze-guard", uuid, &seconds.to_string()]);
@@ -101,7 +107,7 @@ impl FrozenGuest {
     }
 }
 
-/// The guard's whole life. It does one thing at a time, so it may block.
+/// The main function of the guard process. It does one thing at a time, so it may block.
 pub(crate) async fn run_guard(args: &GuardArgs) -> Result<()> {
     report(&match freeze_and_thaw(args).await {
         Ok(held) => GuardReport::Thawed { held },
@@ -111,11 +117,12 @@ pub(crate) async fn run_guard(args: &GuardArgs) -> Result<()> {
 }
 
 fn report(report: &GuardReport) {
-    // The command may be dead. That must not keep us from thawing.
+    // Ignore a write error: the parent command may have died, and the guest must still be thawed.
     let _ = print_line(&serde_json::json!(report).to_string());
 }
 
-/// Returns whether the freeze has held.
+/// Freezes the guest, waits, and thaws it. Returns whether all file systems stayed frozen until the
+/// parent command asked for the thaw.
 async fn freeze_and_thaw(GuardArgs { uuid, seconds }: &GuardArgs) -> Result<bool> {
     rustix::process::setsid().or_failure("leave the terminal's session")?;
     let mut signals = StopSignals::listen()?;
@@ -145,7 +152,9 @@ async fn freeze_and_thaw(GuardArgs { uuid, seconds }: &GuardArgs) -> Result<bool
     Ok(thawed >= frozen? && was_released)
 }
 
-/// Allows one guard for a domain. An abstract socket needs no folder, and ends with its process.
+/// Takes a lock so that only one process at a time freezes this domain; otherwise one could thaw
+/// the guest during the other's snapshot. The lock is an abstract UNIX socket, which needs no file
+/// and is released when the process exits.
 fn lock(uuid: &str) -> Result<UnixListener> {
     let name = SocketAddr::from_abstract_name(format!("ogee-freeze-{uuid}"));
     match name.and_then(|name| UnixListener::bind_addr(&name)) {
@@ -164,7 +173,8 @@ fn check_thawed(uuid: &str) -> Result<()> {
     Err(fail::conflict("another program has frozen the guest"))
 }
 
-/// Returns the number of file systems that were still frozen.
+/// Thaws the guest, and returns the number of file systems that were still frozen. Retries until
+/// `THAW_LIMIT`, or until libvirt no longer runs a domain with the numeric id `run_id`.
 fn thaw(uuid: &str, run_id: &str) -> Result<u32> {
     let start = clock::now();
     let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));

@@ -41,7 +41,8 @@ The disks may be files, block devices or RBD images, and the guest keeps running
 not deleted. After an interruption, repeat the command. For a domain whose disks are already in
 Ogee, it only stores the definition, UEFI variables and TPM state.";
 
-/// A volume has this label until its guest has switched to it. Its value is the disk's name.
+/// A new volume has this label until the guest has switched to it. The value is the domain's UUID
+/// and the name of the disk that is being copied, as in `UUID/vda`.
 const UNFINISHED_LABEL: &str = "ogee-import";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -139,7 +140,8 @@ impl Import<'_> {
         self.context.out.result(&result, |_| text)
     }
 
-    /// Refuses what would fail halfway, or would leave the next boot on a stale source.
+    /// Refuses an import that would fail halfway, or after which the VM's next boot would still use
+    /// the old, outdated disk.
     fn check(&self, domain: &Domain) -> Result<()> {
         let name = domain.quoted();
         let Some(next_boot) = domain.definition(&self.host.rules.sockets)? else {
@@ -200,7 +202,8 @@ impl Import<'_> {
     async fn copy_and_switch(&self, domain: &Domain) -> Result<()> {
         let mut signals = StopSignals::listen()?;
         if !domain.is_active {
-            // Only a QEMU can read every kind of source. Its guest never runs.
+            // Start a stopped domain paused, because only QEMU can read every kind of source disk.
+            // The guest itself never runs.
             launch::start_default_network(&self.context.out, domain);
             launch::start_until(domain, &self.host.control, &["--paused"], signals.wait()).await?;
             let mark = ["metadata", &self.uuid, IMPORT_NAMESPACE, "--live", "--key=ogee-import"];
@@ -303,7 +306,8 @@ impl Import<'_> {
         Ok(all_volumes(self.host.cluster.mds(), is_ours).await?.into_values().collect())
     }
 
-    /// Moves the volumes to the trash that are neither a disk nor the target of a running copy.
+    /// Moves this import's unfinished volumes to the trash, except those that the domain uses as a
+    /// disk or as the target of a running copy.
     async fn discard_stale_volumes(&self, domain: &Domain) -> Result<Vec<String>> {
         let next_boot = domain.definition(&self.host.rules.sockets)?;
         let is_in_use = |id: DiskId| {
@@ -318,7 +322,8 @@ impl Import<'_> {
                 continue;
             }
             let of = Which::Socket(Protocol::Nbd.socket(&self.host.rules.sockets, volume.disk()));
-            // It need not be attached here. If it stays attached, the MDS refuses the deletion.
+            // Ignore a failure, because the volume may not be attached on this host. If it is still
+            // attached, the MDS refuses the deletion below.
             drop(
                 ask(&self.host.control, Request::Detach(Detach { of, force: false, owner: None }))
                     .await,
@@ -354,7 +359,8 @@ impl Import<'_> {
                 )));
             }
         }
-        // If somebody has resumed the guest, it is theirs.
+        // Stop the QEMU that we started only if it is still paused (state 3). If somebody has
+        // resumed the guest, stopping it would cut its power.
         let has_never_run = || {
             virsh(&["domstats", "--state", &self.uuid], "")
                 .is_ok_and(|it| it.contains("state.state=3"))

@@ -51,7 +51,8 @@ pub(crate) async fn start_until(
         error = until_stuck(domain, control) => error,
     };
     while tokio::time::timeout(POLL_INTERVAL, &mut start).await.is_err() {
-        // This fails until there is a QEMU.
+        // `virsh destroy` fails until libvirt has started QEMU, so repeat it until `virsh start`
+        // returns.
         let uuid = domain.uuid.clone();
         drop(blocking("run virsh", move || virsh(&["destroy", &uuid], "")).await);
     }

@@ -24,24 +24,24 @@ struct VmView {
     disks: Vec<VmDiskView>,
     /// The volume with its definition, UEFI variables and TPM state.
     state_volume: Option<String>,
-    /// `None` unless it is restarted automatically.
+    /// `None` unless automatic restart is switched on for the VM.
     restart: Option<RestartView>,
 }
 
 #[derive(Debug, Serialize)]
 struct RestartView {
-    /// The other hosts that could run it now.
+    /// The other hosts on which the VM could be restarted now.
     hosts: Vec<String>,
-    /// Why it is not being restarted, or would not be.
+    /// Why the VM is not being restarted, or would not be if its host failed.
     trouble: Option<String>,
-    /// Within the last hour.
+    /// The number of restart attempts within the last hour.
     recent_attempts: u32,
 }
 
 #[derive(Debug, Serialize)]
 struct VmDiskView {
     disk: DiskId,
-    /// Its name in this host's domain.
+    /// The disk's name in this host's domain, such as `vda`.
     target: Option<String>,
     volume: Option<String>,
     size_bytes: Option<u64>,
@@ -73,7 +73,7 @@ impl VmView {
     }
 }
 
-/// A client's description begins with its host.
+/// Extracts the host name, which is the first word of a client's description.
 fn host(description: &str) -> String {
     description.split(' ').next().unwrap_or_default().to_owned()
 }

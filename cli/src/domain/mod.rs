@@ -146,7 +146,8 @@ fn apply_placement_defaults(
     Ok(())
 }
 
-/// The MDS would refuse too, but only after a guest was frozen, and without the way out.
+/// Fails if the command uses a host certificate, which may not manage volumes. The MDS would refuse
+/// too, but only after the guest was frozen, and without saying how to get the right certificate.
 fn refuse_host(context: &Context) -> Result<()> {
     let Some(host) = caller(context)?.filter(|it| it.role == Role::Host) else { return Ok(()) };
     let tenant = match &host.scope {

@@ -19,7 +19,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// A host needs two reports, a few seconds apart: one to learn of the setting, and one to answer.
+/// How long to wait for the MDS to learn where the VM runs. The VM's host needs two reports, a few
+/// seconds apart: one to learn of the new setting, and one to answer.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -73,7 +74,8 @@ pub(super) async fn set(context: &Context, args: &SetArgs) -> Result<()> {
     let (volume, own) = state::find(host.cluster.mds(), &args.vm.name).await?;
     let is_on = args.restart == Switch::On;
     if is_on {
-        // Every host applies its own rules too, but these are most likely the same.
+        // Check now that the stored definition passes this host's allow-list. The host that
+        // restarts the VM applies its own rules, but those are most likely the same.
         let (restored, options) = (BTreeMap::new(), DefineOptions::default());
         let prepared = host.prepare(&volume, &restored, None, &options).await;
         prepared.context("another host would not start it unattended")?;
@@ -108,7 +110,8 @@ async fn wait_for_its_host(mds: &MdsClient, state: u64) -> Result<bool> {
     Ok(false)
 }
 
-/// The hosts that could restart a domain's VM, in turn, so that several VMs are spread out.
+/// Chooses a migration target among the hosts that could restart the VM. `turn` selects them
+/// round-robin, so that several VMs are spread out.
 async fn destination(mds: &MdsClient, domain: &Domain, turn: usize) -> Result<String> {
     let state = state::volume_of(mds, domain).await?.map(|volume| volume.id);
     let restarts = mds.list_vm_restarts().await.context("list the VMs")?.vms;

@@ -81,7 +81,8 @@ pub(super) async fn back_up(context: &Context, mut args: BackupArgs) -> Result<(
     args.repo.apply_default(context).await?;
     let host = VmHost::new(context, &args.vm.control)?;
     let (state, volumes) = state::find(host.cluster.mds(), &args.vm.name).await?;
-    // An encrypted state volume can be backed up without its key, but cannot be read.
+    // Read the definition only to warn about disks outside Ogee. Ignore a failure, because an
+    // encrypted state volume can be backed up even if we lack the key to read it.
     if let Ok(stored) = host.stored(&state).await {
         for disk in Domain::parse(&stored.state.definition, &host.rules.sockets)?.other_disks() {
             context.out.warn(&format!("{} is not in Ogee, so it is not backed up", disk.target));
@@ -174,7 +175,8 @@ async fn find_backups(
     })?;
     let asker = Asker { mds: Some(mds), tenant: None };
     let backups = backups_beside(&repo, &named, &asker).await?;
-    // An id is never refused, because the mark may be forged or outdated.
+    // If the user chose the backup by id, only warn that it is marked as damaged, because the mark
+    // may be forged or outdated.
     if args.backup.is_none() {
         refuse_damaged(&repo, &wanted, &backups, &asker).await?;
     } else if let Ok(Some(Index { id, volume, .. })) = first_damaged(&repo, &backups).await {
@@ -236,7 +238,8 @@ async fn backups_beside(repo: &Repository, named: &Index, asker: &Asker<'_>) -> 
     for member in &group.members {
         let found = repo.resolve(&format!("{member}@{}", named.snapshot), asker).await;
         let index = match found.map_err(repo_failed) {
-            // It may be another VM's. If not, the definition will miss it.
+            // Skip a member without a backup, because it may belong to another VM. If it is one of
+            // this VM's disks, defining the domain later reports it as missing.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
             found => found?,
         };
@@ -338,8 +341,9 @@ async fn give_to(
     let mds = context.mds()?;
     let is_new = volume.owner.is_none();
     if let Some(origin) = volume.origin.as_ref().filter(|_| is_new && args.copy.is_none()) {
-        // Then the guest sees the old serial numbers. Only an admin may adopt, and only an id that
-        // is free. Otherwise the definition gets the new id.
+        // Try to give the volume its original's disk id, so that the guest sees the old serial
+        // number. This fails unless the caller is an admin and the id is free; the definition then
+        // gets the volume's new id instead.
         let disk = origin.known_as.clone();
         drop(mds.adopt_disk(m::AdoptDiskRequest { volume: volume.id, disk, dry_run: false }).await);
     }

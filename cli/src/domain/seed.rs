@@ -13,7 +13,8 @@ use ogee_proto::mds;
 use ogee_sdk::{Access, CreateOptions, Selector};
 use std::path::Path;
 
-/// The last name, so that disks which are added later get the usual ones.
+/// The device name of the seed disk. It is the last letter, so that disks which are added later get
+/// `vdb`, `vdc` and so on.
 pub(super) const TARGET: &str = "vdz";
 /// Without `dsmode`, cloud-init would apply the user data before the network is up.
 const SERIAL_START: &str = "ds=nocloud;dsmode=net;";
@@ -22,7 +23,8 @@ pub(super) fn serial(vm: &Owner) -> String {
     format!("{SERIAL_START}h={};i={}", vm.name, vm.id)
 }
 
-/// Gives a domain's XML the serial number of another VM, if it has one from [`serial`].
+/// Replaces the SMBIOS serial number in a domain's XML with that of `vm`, so that cloud-init sees a
+/// new instance. A serial number that [`serial`] did not generate is left unchanged.
 pub(super) fn with_serial(xml: &str, vm: &Owner) -> String {
     let Some((before, rest)) = xml.split_once(&format!("'serial'>{SERIAL_START}")) else {
         return xml.to_owned();
@@ -30,13 +32,13 @@ pub(super) fn with_serial(xml: &str, vm: &Owner) -> String {
     format!("{before}'serial'>{}{}", serial(vm), rest.trim_start_matches(|c| c != '<'))
 }
 
-/// An ISO 9660 image of whole MiB.
+/// Builds the seed: an ISO 9660 image, padded to a whole number of MiB.
 pub(super) fn image(vm: &Owner, user_data: &Path, network: Option<&Path>) -> Result<Vec<u8>> {
     let read = |path: &Path| std::fs::read(path).on_file("read", path);
     let meta_data = format!("instance-id: {}\nlocal-hostname: \"{}\"\n", vm.id, vm.name);
     let mut files = vec![("meta-data", meta_data.into_bytes()), ("user-data", read(user_data)?)];
     files.extend(network.map(read).transpose()?.map(|bytes| ("network-config", bytes)));
-    // User data often has secrets.
+    // Use a private folder, because user data often contains secrets.
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
     let folder = tempfile::Builder::new().permissions(private).tempdir();
     let folder = folder.or_failure("create a temporary folder")?;
@@ -62,7 +64,8 @@ pub(super) async fn add(
     image: &[u8],
     hosts: &[String],
 ) -> Result<mds::Volume> {
-    // User data often has passwords.
+    // If the VM's first disk is encrypted, encrypt the seed too, because user data often contains
+    // passwords.
     let key = first.key.as_ref().map(|key| key.name.as_str());
     let options = CreateOptions::new().pool(&first.pool_name).encrypt(key);
     let path = format!("{}-seed", first.path);

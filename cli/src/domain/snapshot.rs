@@ -76,7 +76,8 @@ async fn take(context: &Context, args: &VmSnapshotArgs) -> Result<VmSnapshotView
     let mut volumes = volumes::of(&mds, &domain).await?;
     let unlisted = if domain.is_active { vec![] } else { volumes::unlisted(&mds, &domain).await? };
     if domain.is_active {
-        // A guest that has lost its volumes is not the one to freeze.
+        // Require that this host still serves the guest's disks. If another host has taken them,
+        // freezing the local guest would not make the snapshot consistent.
         let served = served(&args.vm.control.control).await?;
         for (target, spec) in domain.writable() {
             let state = served.iter().find(|it| it.socket == spec.socket).map(|it| it.state);
@@ -100,7 +101,8 @@ async fn take(context: &Context, args: &VmSnapshotArgs) -> Result<VmSnapshotView
         volumes.push(state);
     }
 
-    // Do not disturb the guest if the cluster is down or a name is taken.
+    // Check the snapshot name first, so that the guest is not frozen in vain if the name is taken
+    // or the cluster is down.
     let client = context.client()?;
     let name = &args.snapshot;
     let mut wanted = vec![];

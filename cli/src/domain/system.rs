@@ -103,7 +103,8 @@ impl DomainFiles<LiveDomain> {
             let status = document.root_element();
             let domain = Domain::of(child(status, "domain")?, sockets).ok()?;
             let pid = status.attribute("pid")?.parse().ok()?;
-            // The file may be a leftover, or libvirt may not have executed QEMU yet.
+            // Check that the pid really is this domain's QEMU. The status file may be stale, or
+            // libvirt may have forked but not yet executed QEMU.
             let process = ProcessHandle::open(pid, |words| is_qemu_of(&domain.uuid, words))?;
             let is_running = status.attribute("state") == Some("running");
             Some(LiveDomain { domain, pid, process, is_running })

@@ -24,13 +24,15 @@ use ogee_sdk::{DeleteOptions, RollbackOptions, Selector};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// Said of each volume from [`unlisted`].
+/// The text that follows the name of each volume from [`unlisted`] in messages.
 pub(super) const UNLISTED: &str = "belongs to the VM, but is not in this host's definition";
 
-/// Fails for a disk of another cluster, in which the same number means another volume.
+/// Looks up the volume of a disk. Fails for a disk of another cluster, because its volume number
+/// would refer to an unrelated volume here.
 pub(crate) async fn look_up(mds: &MdsClient, disk: DiskId) -> Result<mds::Volume> {
     match mds.native_disk(disk).await {
-        // Callers take a missing volume for a deleted one.
+        // Do not report a disk of another cluster as `NotFound`, which callers take to mean that
+        // the volume was deleted.
         Err(error) if error.kind == MdsErrorKind::NotFound => Err(fail::usage(error.message)),
         native => stat(mds, &native.context(format!("look up {disk}"))?.numbers().path).await,
     }
@@ -49,14 +51,14 @@ pub(crate) fn refuse_foreign(volume: &mds::Volume, domain: &Domain) -> Result<()
     }
 }
 
-/// Gives a volume its first owner.
+/// Makes `owner` the owner of a volume that has none yet.
 pub(crate) async fn claim(mds: &MdsClient, disk: DiskId, owner: Owner) -> Result<()> {
     let path = disk.selector().to_string();
     let request = mds::HandOverVolumeRequest { path, to: Some(owner.into()), only_if_free: true };
     mds.hand_over_volume(request).await.map(drop).context("record the volume's owner")
 }
 
-/// Leaves a volume without an owner, if it has this one. The MDS refuses that while it is in use.
+/// Removes the volume's owner if that is `owner`. The MDS refuses this while the volume is in use.
 pub(crate) async fn release(mds: &MdsClient, disk: DiskId, owner: &Owner) -> Result<()> {
     if owner_of(&look_up(mds, disk).await?).is_some_and(|present| present.is(owner)) {
         let path = disk.selector().to_string();
@@ -146,7 +148,8 @@ pub(super) async fn roll_back(context: &Context, vm: &VmArgs, name: &str) -> Res
     let mut snapshots = vec![];
     for volume in &volumes {
         refuse_in_use(volume)?;
-        // Its name may be in the XML of any number of domains.
+        // Refuse a volume without an owner. Any number of domains may name it in their XML, so we
+        // cannot tell that it is this VM's.
         if volume.owner.is_none() {
             return Err(fail::conflict(format!(
                 "{0} has no owner; if it is this VM's: \
@@ -294,7 +297,8 @@ async fn last_state(
     match (state::volume_of(host.cluster.mds(), domain).await, first) {
         (Ok(Some(volume)), _) => {
             host.keeper().store(&domain.uuid, GuestPresence::Absent).await?;
-            // If it has lost all its disks, this host's domain may be a leftover of a running VM.
+            // Refuse if any disk of the VM is in use. This host's domain may be an outdated one
+            // that lists none of them, while the VM runs on another host.
             let own =
                 all_volumes(host.cluster.mds(), |it| state::are_siblings(it, &volume)).await?;
             own.values().filter(|it| !is_state_volume(it)).try_for_each(refuse_in_use)?;
@@ -307,7 +311,8 @@ async fn last_state(
 }
 
 pub(super) fn undefine(domain: &Domain, folder: &Path) -> Result<()> {
-    // A copy by `virsh dumpxml` names the original's UEFI variables.
+    // Keep the file of UEFI variables if another domain uses it too, as a copy made with
+    // `virsh dumpxml` does.
     let shares = |other: &Domain| other.uuid != domain.uuid && other.nvram == domain.nvram;
     let is_shared = domain.nvram.is_some() && Domain::load_all(folder)?.iter().any(shares);
     let nvram = if is_shared { "--keep-nvram" } else { "--nvram" };

@@ -26,7 +26,8 @@ pub(super) const IMPORT_NAMESPACE: &str = "urn:ogee:import";
 
 pub(crate) type BootEpochs = BTreeMap<DiskId, AttachEpoch>;
 
-/// A `<disk>`. Neither its backing store nor the target of a copy counts.
+/// A `<disk>` element. The fields describe its current source, not its backing store or the target
+/// of a block copy.
 #[derive(Debug)]
 pub(crate) struct DomainDisk {
     /// Such as `vda`.
@@ -38,7 +39,7 @@ pub(crate) struct DomainDisk {
     pub spec: Option<Spec>,
     /// The file, device or image that it reads, for comparisons and messages.
     pub source: String,
-    /// Why a copy of what the guest sees could not replace it.
+    /// Why `vm import` cannot move this disk into Ogee, such as "is shared with other VMs".
     pub peculiarity: Option<&'static str>,
     /// The block copy that is running.
     pub copy: Option<DiskCopy>,
@@ -46,7 +47,7 @@ pub(crate) struct DomainDisk {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DiskCopy {
-    /// `None` if it goes elsewhere than to Ogee.
+    /// The disk that the copy writes to; `None` if the target is not an Ogee disk.
     pub to: Option<DiskId>,
     /// The target has caught up.
     pub is_ready: bool,
@@ -71,7 +72,7 @@ pub(crate) struct Domain {
     /// The networks of libvirt that it uses.
     pub networks: Vec<String>,
     pub boot_epochs: BootEpochs,
-    /// What [`with_arrival`] has put in.
+    /// The nonce that [`with_arrival`] added for a migration or a restore.
     pub arrival: Option<String>,
     /// How often its guest has migrated.
     pub migrations: u64,
@@ -83,7 +84,8 @@ impl Domain {
         Self::parse(&virsh(&["dumpxml", "--domain", name], "")?, folder)
     }
 
-    /// What it will be at its next boot. `None` for a transient domain.
+    /// The domain's persistent definition, which its next boot will use. `None` for a transient
+    /// domain.
     pub(crate) fn definition(&self, folder: &Path) -> Result<Option<Self>> {
         if !virsh(&["list", "--all", "--persistent", "--uuid"], "")?.contains(&self.uuid) {
             return Ok(None);
@@ -205,7 +207,8 @@ pub(super) fn disk(node: Node<'_, '_>, cpus: u16, folder: &Path) -> DomainDisk {
             let queues = attribute(node, "driver", "queues").and_then(|text| text.parse().ok());
             spec.queues = queues.unwrap_or(cpus).clamp(NUM_QUEUES_DEFAULT, VHOST_QUEUES_MAX);
         }
-        // QEMU would also reach the socket through /var/run.
+        // Compare the paths with symbolic links resolved, because the XML may name the socket
+        // through /var/run.
         let real = |it: &Path| Some(it.parent()?.canonicalize().ok()?.join(it.file_name()?));
         let is_ours = spec.socket == path || real(&spec.socket)? == real(path)?;
         is_ours.then_some(spec)

@@ -23,7 +23,8 @@ use std::path::{Path, PathBuf};
 pub(crate) const RECORD_FOLDER: &str = "/var/lib/ogee-vm";
 const READS_MAX: usize = 20;
 
-/// What this host's files of one VM descend from.
+/// This host's record of one VM: which version of the state volume its local definition and
+/// firmware files are based on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LocalRecord {
     pub state: DiskId,
@@ -36,19 +37,22 @@ pub(crate) struct LocalRecord {
     pub base: Option<StateVersion>,
     /// The stored definition that the local one is equal to or an edit of.
     pub definition_id: Option<u64>,
-    /// The local definition as it was then. If it differs now, somebody has edited it.
+    /// The local definition when `definition_id` was recorded. If the present one differs, somebody
+    /// has edited it.
     pub definition: Option<String>,
     pub claim: Claim,
 }
 
-/// Whether this host must write the volume, so that the VM's previous host no longer does.
+/// Whether this host must write the state volume even if nothing has changed. The new version shows
+/// the VM's previous host that its files are outdated, so that it stops storing them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Claim {
     Settled,
-    /// A guest has booted here.
+    /// A guest has booted here, so the write is due.
     Due,
-    /// A guest is arriving with its memory. The firmware files are worthless until it has resumed.
+    /// A guest is being migrated or restored to this host. The local firmware files are not valid
+    /// until it has resumed, so the write must wait.
     AfterResume,
 }
 
@@ -70,7 +74,8 @@ impl LocalRecord {
         Path::new(RECORD_FOLDER).join(format!("{uuid}.json"))
     }
 
-    /// A record that cannot be read counts as missing, so that the state volume wins.
+    /// Loads a VM's record. An unreadable record counts as missing, so that the next boot takes its
+    /// firmware files from the state volume.
     pub(crate) fn load(uuid: &str) -> Option<Self> {
         serde_json::from_slice(&std::fs::read(Self::path(uuid)).ok()?).ok()
     }
@@ -88,7 +93,8 @@ impl LocalRecord {
     }
 }
 
-/// Makes the hook, the monitor and commands take turns with one VM.
+/// A lock that keeps the libvirt hook, the VM monitor and commands from changing one VM's record
+/// and files at the same time.
 pub(super) struct RecordLock {
     uuid: String,
     _file: File,

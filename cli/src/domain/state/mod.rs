@@ -37,7 +37,8 @@ pub(super) fn is_state_volume(volume: &mds::Volume) -> bool {
     volume.labels.contains_key(STATE_OF_LABEL)
 }
 
-/// Whether two volumes belong to one VM. A tenant can name any VM as the owner of its volumes.
+/// Whether two volumes belong to one VM. The tenants must match too, because a tenant can name any
+/// VM as the owner of its volumes.
 pub(super) fn are_siblings(a: &mds::Volume, b: &mds::Volume) -> bool {
     a.tenant == b.tenant && owner_of(a).zip(owner_of(b)).is_some_and(|(a, b)| a.is(&b))
 }
@@ -75,7 +76,8 @@ pub(super) async fn find(mds: &MdsClient, name: &str) -> Result<(mds::Volume, Ve
     let all = all_volumes(mds, |volume| vm_of(volume).is_ok()).await?;
     let is_called =
         |volume: &mds::Volume| owner_of(volume).is_some_and(|vm| vm.name == name || vm.id == name);
-    // After a rename, the state volume learns the new name at once, and a disk at the next start.
+    // Match the VM's name on any of its volumes. After a rename, the state volume gets the new name
+    // at once, but the disks keep the old name until the next start.
     let called = Vec::from_iter(all.values().filter(|volume| is_called(volume)));
     let is_meant = |state: &&mds::Volume| {
         state.path == name || called.iter().any(|volume| are_siblings(volume, state))
@@ -120,7 +122,8 @@ pub(super) async fn create_volume(
     client.create_volume(&path, STATE_VOLUME_BYTES, &options).await
 }
 
-/// Makes the policies that select a VM's first disk select its state volume too.
+/// Labels the state volume and the VM's first disk with each other's ids, so that the policies that
+/// select the disk select the state volume too.
 pub(super) async fn link(client: &Client, state: &mds::Volume, first: &mds::Volume) -> Result<()> {
     for (volume, label, other) in [(first, STATE_IN_LABEL, state), (state, STATE_OF_LABEL, first)] {
         let value = other.disk().to_string();
@@ -163,7 +166,8 @@ pub(super) async fn ensure(
     enrol(host, domain, &state).await.map(|()| state)
 }
 
-/// Names a state volume in a domain, and stores the domain's state in it.
+/// Records the id of the state volume in the domain's metadata, and stores the domain's present
+/// state in that volume.
 pub(super) async fn enrol(
     host: &sync::StateHost<'_>,
     domain: &Domain,
@@ -196,7 +200,7 @@ pub(super) async fn write(
     state: &VmState,
 ) -> Result<Option<StateVersion>> {
     let mode = OpenMode::ReadWrite { steal: false };
-    // The attach tells the cluster the VM's present name.
+    // Attach with the VM as the owner, which updates the VM's name in the MDS after a rename.
     let owner = Domain::parse(&state.definition, Path::new("")).ok().map(|domain| domain.owner());
     let options = AttachOptions { owner, ..AttachOptions::default() };
     let volume = open_disk(cluster, disk, &disk.selector(), mode, &options).await?;

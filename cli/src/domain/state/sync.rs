@@ -35,7 +35,8 @@ pub(crate) enum GuestPresence {
 }
 
 impl GuestPresence {
-    /// For a command. Only the monitor finds out whether an arriving guest has resumed.
+    /// The presence that a command assumes. An active domain counts as `Halted`, because only the
+    /// VM monitor finds out whether an arriving guest has resumed.
     pub(crate) const fn of(domain: &Domain) -> Self {
         if domain.is_active { Self::Halted } else { Self::Absent }
     }
@@ -47,7 +48,8 @@ pub(crate) enum StoreOutcome {
     Stored,
     /// The volume was written elsewhere or rolled back, so this host's files are out of date.
     Superseded,
-    /// A guest is arriving, or cannot prove that it has its disks. Try again later.
+    /// Nothing was stored, because the guest is still arriving, the cluster has not confirmed that
+    /// it has its disks, or the volume changed during the attempt. Try again later.
     Postponed,
 }
 
@@ -65,7 +67,8 @@ fn record_for(domain: &Domain, state: DiskId) -> LocalRecord {
     let new = LocalRecord::new(domain, state);
     match LocalRecord::load(&domain.uuid).filter(|old| old.state == state) {
         Some(old) => {
-            // A file with a new path may be anything.
+            // If the path of a firmware file has changed, its content is of unknown origin, so
+            // forget which version it was based on.
             let base = old.base.filter(|_| (&old.nvram, &old.tpm) == (&new.nvram, &new.tpm));
             let LocalRecord { definition_id, definition, claim, .. } = old;
             LocalRecord { base, definition_id, definition, claim, ..new }
@@ -94,8 +97,8 @@ impl StateHost<'_> {
         record.save(&lock)
     }
 
-    /// Records that the local definition is as good as the stored one with this id. With
-    /// `is_edit`, it replaces the stored one at the next opportunity.
+    /// Records that the local definition is based on the stored one with the id `stored_id`. With
+    /// `is_edit`, the local definition counts as edited, so the next store writes it to the volume.
     pub(in crate::domain) async fn accept_definition(
         &self,
         domain: &Domain,
@@ -158,12 +161,14 @@ impl StateHost<'_> {
         LocalRecord { base: stored.map(|it| it.version), claim: Claim::Due, ..record }.save(&lock)
     }
 
-    /// Notes a guest that migrates here or is restored. Its memory contains its firmware state.
+    /// Records that a guest is being migrated or restored to this host. No firmware files are
+    /// loaded, because the guest's memory image contains its firmware state.
     pub(crate) async fn expect_arrival(&self, domain: &Domain) -> Result<()> {
         let Some(state) = domain.state else { return Ok(()) };
         let lock = RecordLock::take(&domain.uuid).await?;
         let mut record = record_for(domain, state);
-        // An old definition on this host is not an edit, but one that the migration brings is.
+        // Record any definition left on this host as unedited, so that it does not overwrite the
+        // stored one. A different definition that the migration brings then counts as an edit.
         if record.definition_id.is_none() {
             record.definition = self.local_definition(&domain.uuid, &record);
         }
@@ -196,7 +201,8 @@ impl StateHost<'_> {
         let stored = read(self.cluster, &record.state.selector()).await?;
         let version = stored.as_ref().map(|it| it.version);
         let is_current = version == record.base;
-        // The disks of a start that has failed halfway are attached too, but it has no claim.
+        // Outdated files may overwrite the volume only if a guest has really run here. Attached
+        // disks do not prove that, because a start that failed halfway has attached them too.
         let has_run = guest == GuestPresence::Running || record.claim == Claim::Due;
         if !is_current && (guest == GuestPresence::Absent || !has_run) {
             return Ok(StoreOutcome::Superseded);
