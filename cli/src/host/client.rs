@@ -45,7 +45,8 @@ struct DetachView<'a> {
     socket: Option<&'a Path>,
 }
 
-/// Resolves the name. The default socket lies next to the control socket.
+/// Asks the daemon which disk has this name, and builds the settings for attaching it. By default,
+/// the disk's socket is in the folder of the control socket.
 pub(super) async fn spec_of(
     daemon: &ControlArgs,
     name: &VolumeRef,
@@ -110,7 +111,8 @@ pub(crate) async fn list(context: &Context, args: &AttachedArgs) -> Result<()> {
         return context.out.result(&exports, |exports| nvme_table(exports));
     }
     let volumes = served(control).await.context("list volumes")?;
-    // A daemon that awaits its upgrade may not know this request.
+    // Ignore a failure, because a daemon that has not been upgraded yet may not know the request
+    // for NVMe exports.
     let exports = match context.out.json {
         true => vec![],
         false => nvme_exports(control).await.unwrap_or_default(),

@@ -92,8 +92,9 @@ pub(crate) async fn run(context: &Context, args: &HookArgs) -> Result<()> {
         "prepare" => hook.prepare().await,
         "release" => hook.release().await,
         _ if domain.writable().next().is_none() => Ok(()),
-        // These two refuse nothing. No `release` would follow, and libvirt 11.3 would delete a
-        // managed save: findings/libvirt-refused-restore-deletes-save.sh.
+        // Leave all checks to `prepare`. After a refusal of these two events, libvirt would send no
+        // `release`, and version 11.3 would delete the guest's saved memory:
+        // findings/libvirt-refused-restore-deletes-save.sh.
         "migrate" => announce(Arrival::Migration),
         "restore" => announce(Arrival::Restore),
         _ => {
@@ -105,7 +106,8 @@ pub(crate) async fn run(context: &Context, args: &HookArgs) -> Result<()> {
 }
 
 impl Hook<'_> {
-    /// libvirt sends `release` after any failure, which frees the disks that were attached.
+    /// Attaches the disks before QEMU starts. A failure needs no cleanup here, because libvirt then
+    /// sends `release`, which detaches them.
     async fn prepare(&self) -> Result<()> {
         self.refuse_named_sockets().await?;
         self.refuse_twins()?;
@@ -152,7 +154,9 @@ impl Hook<'_> {
             .map(drop)
     }
 
-    /// A name can pass to another volume, so only an operator may serve one on such a socket.
+    /// Refuses a disk whose socket in the daemon's folder is not named by a disk id, unless it is
+    /// already served. The hook never attaches by name, because the name may have passed to another
+    /// volume.
     async fn refuse_named_sockets(&self) -> Result<()> {
         for disk in self.domain.disks.iter().filter(|disk| disk.spec.is_none()) {
             let Some(socket) = &disk.socket else { continue };
@@ -173,7 +177,8 @@ impl Hook<'_> {
         Ok(())
     }
 
-    /// The guest would cache one volume as two disks.
+    /// Refuses a domain that has the same volume as two disks, because the guest would keep two
+    /// inconsistent caches of it.
     fn refuse_twins(&self) -> Result<()> {
         let mut targets = std::collections::BTreeMap::new();
         for (target, spec) in self.domain.specs().filter(|(_, it)| it.disk.snapshot.is_none()) {
@@ -192,14 +197,17 @@ impl Hook<'_> {
         let mut requests = vec![];
         for (target, spec) in self.domain.specs() {
             let request = self.request(spec, arrival).context(target)?;
-            // A stale save must not use up the boot epochs of its other disks.
+            // Check all disks before attaching any. An attach raises the volume's boot epoch, so a
+            // restore that is then refused at another disk would have invalidated the save.
             if arrival == Some(Arrival::Restore) && !spec.read_only {
                 let check = CheckRestore { spec: spec.clone(), boot: request.boot };
                 self.order(target, Request::CheckRestore(check)).await?;
             }
             requests.push((target, request));
         }
-        // An open outdates a saved guest, on any host. So a disk that will be refused goes first.
+        // If a disk cannot be looked up, try it first, so that the start fails before it has
+        // attached the others. Attaching them would invalidate a saved state of the guest, on any
+        // host.
         for index in 1..requests.len() {
             let look = Request::Resolve(requests[index].1.spec.disk.selector().to_string());
             if ask(self.control, look).await.is_err() {
@@ -244,7 +252,8 @@ impl Hook<'_> {
         Ok(Attach { spec, steal: false, owner, boot, migrations: self.domain.migrations, pid_file })
     }
 
-    /// Sends a request, and adds the way out that libvirt offers to its refusal.
+    /// Sends a request to the host daemon. If it is refused, adds the name of the disk and advice
+    /// for a user of libvirt to the error.
     async fn order(&self, target: &str, request: Request) -> Result<()> {
         let is_check = matches!(request, Request::CheckRestore(_));
         let Err(error) = ask(self.control, request).await else { return Ok(()) };
@@ -266,14 +275,16 @@ impl Hook<'_> {
         Err(CliError::new(kind, text))
     }
 
-    /// A failure here stops QEMU. A guest that brings its memory has not run yet, and one that
-    /// boots has only just begun.
+    /// Handles the event `started`. Fails if QEMU loads a memory image although no migration or
+    /// restore was announced, or the reverse. libvirt then stops QEMU, before a migrated or
+    /// restored guest has run, or just after a guest has begun to boot.
     fn started(&self) -> Result<()> {
         self.notes.use_boots()?;
         let was_announced = self.notes.forget_arrival()?;
         let is_qemu = |words: &[&[u8]]| is_qemu_of(&self.domain.uuid, words);
         let is_incoming = |words: &[&[u8]]| is_qemu(words) && words.contains(&&b"-incoming"[..]);
-        // We may also see the source's QEMU, if both libvirts run on one machine.
+        // Look for any QEMU of this domain that has `-incoming`, because the search also finds the
+        // source's QEMU if both libvirts run on one machine.
         let loads_memory = ProcessHandle::search(is_incoming).is_some();
         if loads_memory == was_announced || ProcessHandle::search(is_qemu).is_none() {
             return Ok(());
@@ -283,7 +294,8 @@ impl Hook<'_> {
              ogee vm ls"
                 .to_owned()
         } else {
-            // `virsh snapshot-revert` sends no `restore`.
+            // This happens with `virsh snapshot-revert`, which loads memory without sending a
+            // `restore` event.
             format!(
                 "libvirt's snapshots do not hold Ogee's disks, and this older memory would damage \
                  them; boot the VM instead: virsh start {}",
@@ -292,13 +304,15 @@ impl Hook<'_> {
         }))
     }
 
-    /// Also frees disks that were unplugged. libvirt only logs a failure, and a daemon that is
-    /// down notices later that the VM is gone.
+    /// Detaches all of the VM's volumes, including those that were unplugged and are no longer in
+    /// its XML. libvirt only logs a failure here. If the host daemon is down, it detaches them
+    /// later, when it notices that the VM is gone.
     async fn release(&self) -> Result<()> {
         let uuid = &self.domain.uuid;
         let mut done = self.notes.forget_arrival().map(drop);
         let attached = served(self.control).await;
-        // After a start that was refused, the local files are not those of a guest.
+        // Store the firmware files only if the VM had its disks. After a refused start no guest has
+        // run here, so the local files may be outdated.
         let is_its = |listed: &Listed| listed.owners.iter().any(|owner| owner.id == *uuid);
         if attached.as_ref().is_ok_and(|all| all.iter().any(is_its)) {
             done = done.and(self.store_state().await);
@@ -314,7 +328,8 @@ impl Hook<'_> {
         done
     }
 
-    /// Runs a command of `ogee daemon` that calls libvirt. libvirt would wait for our pipes.
+    /// Starts an `ogee daemon` command that calls libvirt, which the hook itself must not do. The
+    /// child gets none of our standard streams, because libvirt waits until they are closed.
     fn in_background(&self, words: &[&str]) -> Result<()> {
         let mut command = Command::new(program());
         command.arg("daemon").args(words).arg("--control").arg(self.control);

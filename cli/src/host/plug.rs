@@ -31,7 +31,8 @@ async fn plug(context: &Context, args: &AttachArgs, vm: &str) -> Result<()> {
         return Err(fail::conflict("the machine already has this disk"));
     }
     let definition = domain.definition(&folder)?;
-    // A plain `virsh detach-disk` leaves the disk in the definition.
+    // The persistent definition may still have this disk, because a plain `virsh detach-disk`
+    // leaves it there. Then reuse its device name, and do not add it twice.
     let defined = definition.iter().flat_map(Domain::specs).find(|(_, spec)| spec.disk == disk);
     let wanted = args.target.as_deref().or(defined.map(|(target, _)| target));
     let to_change = definition.as_ref().filter(|_| defined.is_none());
@@ -65,7 +66,8 @@ async fn plug(context: &Context, args: &AttachArgs, vm: &str) -> Result<()> {
         .await;
         let was_free = !read_only && volume.owner.is_none();
         if plugged.is_err() && was_free && release(&mds, disk, &domain.owner()).await.is_err() {
-            // A host's certificate may not change owners.
+            // We could not remove the VM as the volume's owner, which a host's certificate may not
+            // do.
             return plugged.context(format!(
                 "the VM may still own it (an operator frees it: ogee volume hand-over {} \
                  --to-nobody)",
@@ -80,7 +82,8 @@ async fn plug(context: &Context, args: &AttachArgs, vm: &str) -> Result<()> {
         add()?;
         match claim(&mds, disk, domain.owner()).await {
             Err(error) if error.kind() != ErrorKind::Denied => context.out.warn(&error.chain()),
-            // A host may not do that. The next start does.
+            // A host's certificate may not set the owner, so do not warn. The attach at the VM's
+            // next start sets it.
             _ => {}
         }
     }

@@ -54,8 +54,9 @@ impl ServeReadyView<'_> {
     }
 }
 
-/// The address that `ogee setup --metrics` has chosen. Guests matter more, so a port that is taken
-/// gets only a warning. In an upgrade, the old daemon has it.
+/// The metrics address that `ogee setup --metrics` has chosen. If its port is taken, this only
+/// warns, because the guests must be served anyway. In an upgrade the port is not tested, because
+/// the old daemon still has it.
 fn usual_metrics(context: &Context, is_upgrade: bool) -> Option<SocketAddr> {
     let wanted = metrics_address(METRICS_PORT)?;
     let free = wanted.local().ok().filter(|addr| is_upgrade || TcpListener::bind(addr).is_ok());
@@ -108,7 +109,9 @@ pub(crate) async fn run(context: &Context, args: &ServeArgs) -> Result<()> {
         nvme: nvme_options(args)?,
         upgrade: args.upgrade,
     };
-    // One guest's QEMU must not pause all others. The IO threads are shared, so they do abort.
+    // Abort on a panic, except in the server thread of a single disk, so that a panic caused by one
+    // guest's QEMU does not pause all other guests. The IO threads are shared by all guests, so a
+    // panic there does abort.
     ogee_os::panics::abort_on_panic_unless(|thread| thread.name() == Some(DISK_THREAD_NAME));
     Ok(serve::run(&ServeLauncher { context, args, nvme: Cell::new(None) }, &config).await?)
 }

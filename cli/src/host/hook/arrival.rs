@@ -1,8 +1,10 @@
-//! Tells a guest that brings its memory from one that boots. `prepare` looks the same for both.
+//! Distinguishes a migration or a restore from a boot, because libvirt's `prepare` event looks the
+//! same for all three.
 //!
-//! `migrate` and `restore` put a nonce into the XML, and leave a note under that name beside the
-//! sockets. Invariant: a note counts for only the start that its event has announced. So a failed
-//! migration, or a copy of a running domain's XML, never turns a boot into a migration.
+//! The earlier events `migrate` and `restore` put a nonce into the domain's XML, and write a note
+//! file of that name beside the sockets. Invariant: a note applies only to the start that its event
+//! has announced. So a failed migration, or a copy of a running domain's XML, never makes a boot
+//! look like a migration.
 
 use super::remove;
 use crate::Result;
@@ -17,7 +19,8 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// libvirt sends `migrate` and `prepare` within one call, normally milliseconds apart.
+/// How long the note of a migration is valid. libvirt sends `migrate` and `prepare` within one
+/// call, normally milliseconds apart.
 const MIGRATION_NOTE_LIFE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,31 +29,34 @@ pub(super) enum Arrival {
     Restore,
 }
 
-/// A restore has opened a volume, but its guest has not run. So the save still fits the volume.
+/// Records that a restore has raised a volume's boot epoch from `saved` to `opened`, but the guest
+/// has not run yet. The saved memory therefore still matches the volume.
 #[derive(Serialize, Deserialize)]
 struct UnusedBoot {
     saved: AttachEpoch,
     opened: AttachEpoch,
 }
 
-/// What one event of a domain's start leaves for the next.
+/// The files in which one hook call during a domain's start leaves information for the next.
 pub(super) struct ArrivalNotes<'a> {
     pub folder: &'a Path,
     pub domain: &'a Domain,
 }
 
 impl ArrivalNotes<'_> {
-    /// Returns the nonce.
+    /// Writes a note that a migration or restore is coming, and returns the nonce that names it.
     pub(super) fn announce(&self, arrival: Arrival) -> Result<String> {
         let nonce = random_uuid()?;
         write(&self.arrival_path(&nonce), &arrival)?;
         Ok(nonce)
     }
 
-    /// `None` for a boot. libvirt keeps its persistent domains in `definitions`.
+    /// Whether this start is a migration or a restore; `None` for a boot. `definitions` is the
+    /// folder of libvirt's persistent domains.
     pub(super) fn arrival(&self, definitions: &Path) -> Result<Option<Arrival>> {
         let Some(nonce) = &self.domain.arrival else { return Ok(None) };
-        // `migrate --offline` starts nothing, and defines the domain with the nonce.
+        // A nonce in the persistent definition comes from `virsh migrate --offline`, which starts
+        // no guest. Discard its note, so that a later boot is not taken for a migration.
         let definition = read(&definitions.join(format!("{}.xml", self.domain.name)))?;
         if definition.is_some_and(|xml| xml.contains(nonce)) {
             self.forget_arrival()?;
@@ -58,7 +64,8 @@ impl ArrivalNotes<'_> {
         let path = self.arrival_path(nonce);
         let Some(note) = read(&path)? else { return Ok(None) };
         let arrival = serde_json::from_str(&note).or_failure("read the hook's note")?;
-        // Such a definition may since have been dumped, undefined and given to `virsh create`.
+        // Ignore an old migration note too. The XML from an offline migration may have been dumped,
+        // undefined and passed to `virsh create`, which the check above misses.
         let written = path.metadata().and_then(|file| file.modified()).on_file("read", &path)?;
         let now = UNIX_EPOCH + Duration::from_millis(clock::unix_ms());
         if arrival == Arrival::Migration && written + MIGRATION_NOTE_LIFE < now {
@@ -67,12 +74,13 @@ impl ArrivalNotes<'_> {
         Ok(Some(arrival))
     }
 
-    /// Returns whether there was one.
+    /// Removes the note of a migration or restore, and returns whether there was one.
     pub(super) fn forget_arrival(&self) -> Result<bool> {
         self.domain.arrival.as_ref().map_or(Ok(false), |nonce| remove(&self.arrival_path(nonce)))
     }
 
-    /// Lets this host repeat a restore that fails later, such as for lack of memory.
+    /// Records the boot epoch that a restore's attach has produced, so that the restore can be
+    /// repeated on this host if it fails later, for example for lack of memory.
     pub(super) fn note_unused_boot(&self, disk: DiskId, now: &BootEpochs) -> Result<()> {
         let Some((&saved, &opened)) = self.domain.boot_epochs.get(&disk).zip(now.get(&disk)) else {
             return Ok(());
@@ -80,14 +88,16 @@ impl ArrivalNotes<'_> {
         write(&self.boot_path(disk), &UnusedBoot { saved, opened })
     }
 
-    /// The boot epoch that the volume has if nobody has written it since the save.
+    /// The boot epoch that the volume should have if nobody has written it since the save. That is
+    /// `saved`, unless a failed restore on this host has raised it.
     pub(super) fn boot_after(&self, disk: DiskId, saved: AttachEpoch) -> AttachEpoch {
         let text = std::fs::read(self.boot_path(disk)).unwrap_or_default();
         let note = serde_json::from_slice::<UnusedBoot>(&text).ok();
         note.filter(|note| note.saved == saved).map_or(saved, |note| note.opened)
     }
 
-    /// Must succeed before a restored guest runs.
+    /// Deletes the [`UnusedBoot`] notes. This must succeed before a restored guest runs, or the
+    /// same saved memory could be restored again after the guest has changed its disks.
     pub(super) fn use_boots(&self) -> Result<()> {
         self.domain.writable().try_for_each(|(_, it)| remove(&self.boot_path(it.disk)).map(drop))
     }

@@ -27,7 +27,8 @@ use std::time::Duration;
 
 /// How long a domain waits for the storage. That outlasts an election.
 const TIME_LIMIT: Duration = Duration::from_secs(5);
-/// The same when another domain has just waited in vain.
+/// Replaces `TIME_LIMIT` while another domain is already waiting, so that an outage does not block
+/// libvirt for that long for every domain.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 const MARKER_EXTENSION: &str = "start-later";
@@ -61,7 +62,8 @@ pub(super) fn cancel(hook: &Hook<'_>) -> Result<()> {
     remove(&marker(hook.folder, &hook.domain.uuid)).map(drop)
 }
 
-/// Runs `attach`. If the storage is down and the domain starts with its host, it is started later.
+/// Runs `attach`. If the storage is unavailable and the domain is being started at the host's boot,
+/// this fails, but leaves a background process that starts the domain later.
 pub(super) async fn now_or_later(
     hook: &Hook<'_>,
     attach: impl Future<Output = Result<()>>,
@@ -108,7 +110,8 @@ async fn probe(control: &ControlArgs, disk: DiskId, time_limit: Duration) -> Res
     }
 }
 
-/// libvirt logs why a start has failed, so nobody needs our result.
+/// Starts the domain once the storage is available. Nobody reads this process's result, but libvirt
+/// logs why a start has failed.
 pub(crate) async fn start_later(args: &StartLaterArgs) -> Result<()> {
     let path = marker(&args.control.folder()?, &args.uuid);
     let marker = File::open(&path).on_file("open", &path)?;
@@ -120,10 +123,12 @@ pub(crate) async fn start_later(args: &StartLaterArgs) -> Result<()> {
     let flags = OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     while is_wanted() {
         tokio::time::sleep(RETRY_PAUSE).await;
-        // One domain at a time, as libvirt does. The daemon takes only a few connections.
+        // Start one domain at a time, as libvirt does, because the host daemon serves only a few
+        // control connections at once.
         let turn = rustix::fs::open(&queue_path, flags, Mode::RUSR).or_failure("open the lock")?;
         rustix::fs::flock(&turn, FlockOperation::LockExclusive).or_failure("take the lock")?;
-        // Without a limit: the daemon would continue with each request that we give up.
+        // Set no time limit of our own. The daemon keeps working on a request that we abandon, so
+        // retries would pile up there.
         if probe(&args.control, args.disk, Duration::MAX).await.is_err() {
             continue;
         }

@@ -29,7 +29,8 @@ pub(crate) struct RecordBootArgs {
 
 pub(crate) async fn run(context: &Context, args: &RecordBootArgs) -> Result<()> {
     let vm = &args.vm;
-    // For the hook, we want to be first in libvirt's queue when the start ends.
+    // If we were given a UUID, as by the hook, do not ask libvirt for it. Our update should be
+    // first in libvirt's queue when the start ends, ahead of any save or migration.
     let uuid = uuid(&vm.name).or_else(|_| vm.domain().map(|domain| domain.uuid))?;
     let mut epochs = record(&vm.control.control, &uuid).await;
     for _ in 0..RETRIES_MAX {
@@ -45,7 +46,8 @@ pub(crate) async fn run(context: &Context, args: &RecordBootArgs) -> Result<()> 
     context.out.result(&epochs?, |all| format!("recorded {}", counted(all.len(), "disk")))
 }
 
-/// Repeats until nothing has changed meanwhile, so the last of two callers writes the truth.
+/// Writes the current boot epochs into the live domain, and repeats this until they no longer
+/// change. So if two callers race, the epochs that are written last are current.
 pub(crate) async fn record(control: &Path, uuid: &str) -> Result<BootEpochs> {
     let mut written = None;
     loop {
@@ -55,7 +57,8 @@ pub(crate) async fn record(control: &Path, uuid: &str) -> Result<BootEpochs> {
         }
         let set = format!("--set={}", boot_element(&epochs));
         match virsh(&["metadata", uuid, BOOT_NAMESPACE, "--live", "--key=ogee", &set], "") {
-            // libvirt waits only 30 s for the start to end.
+            // Try again, because libvirt gives up after waiting 30 s for the domain's start to
+            // finish.
             Err(error) if error.chain().contains("cannot acquire state change lock") => {}
             done => written = Some(done.map(|_| epochs)?),
         }

@@ -51,7 +51,7 @@ pub(super) struct Libvirt {
     control: PathBuf,
     live: RefCell<DomainFiles<LiveDomain>>,
     jobs: mpsc::Sender<Job>,
-    /// As the worker thread has last seen it.
+    /// Whether the host is drained and takes no VMs, as the worker thread last saw it.
     is_drained: Arc<AtomicBool>,
 }
 
@@ -106,7 +106,7 @@ impl Libvirt {
         let vm = vm.clone();
         let job: Job =
             Box::new(move |host| work(host, vm).map(|it| drop(done.send(it))).boxed_local());
-        // The worker thread never ends.
+        // The send cannot fail, because the worker thread never exits.
         drop(self.jobs.send(job).await);
         result.await.map_err(|error| error.to_string())?.map_err(|error| error.chain())
     }
@@ -116,7 +116,7 @@ async fn state_volume(host: &VmHost, vm: &VmOrder) -> Result<mds::Volume> {
     look_up(host.cluster.mds(), vm.state_disk.parse().or_failure("the state volume's id")?).await
 }
 
-/// Returns the bytes of memory in the VM's definition.
+/// Checks that this host could run the VM, and returns the bytes of memory in its definition.
 async fn examine(host: &VmHost, vm: VmOrder) -> Result<u64> {
     let volume = state_volume(host, &vm).await?;
     let (restored, options) = (BTreeMap::new(), DefineOptions::default());
@@ -131,7 +131,8 @@ async fn take_disks(host: &VmHost, vm: VmOrder) -> Result<()> {
     let volume = state_volume(host, &vm).await?;
     let domain = host.define(&volume, &BTreeMap::new(), &DefineOptions::default()).await?;
     for (_, spec) in domain.writable() {
-        // No QEMU has this pid file yet, so nobody can connect before the hook attaches anew.
+        // Name a pid file that does not exist, so that no process can connect to the socket until
+        // the libvirt hook attaches the disk again for the real QEMU.
         let pid_file = Some(Path::new(RUN_FOLDER).join("none.pid"));
         let attach = Attach { pid_file, ..Attach::new(spec.clone(), Some(domain.owner())) };
         ask(&host.control, Request::Attach(attach)).await?;
@@ -142,7 +143,7 @@ async fn take_disks(host: &VmHost, vm: VmOrder) -> Result<()> {
 async fn boot(host: &VmHost, vm: VmOrder) -> Result<()> {
     let found = definition_of(&vm.uuid, "", &host.rules.sockets);
     let domain = &found.as_ref().ok_or(fail::not_found("its domain was undefined"))?.domain;
-    // A save on this host is older than the disks.
+    // `--force-boot` discards any saved memory on this host, which would be older than the disks.
     let limit = tokio::time::sleep(BOOT_TIMEOUT);
     launch::start_until(domain, &host.control, &["--force-boot"], limit).await
 }
@@ -182,7 +183,8 @@ impl Hypervisor for Libvirt {
     }
 
     fn guests(&self) -> Vec<LocalGuest> {
-        // The monitor asks several times a second. If it stops asking, systemd restarts it.
+        // Feed systemd's watchdog here, because the monitor calls this several times a second. If
+        // the monitor hangs, systemd restarts it.
         notify_alive();
         let guest = |live: Arc<LiveDomain>| {
             let LiveDomain { domain, pid, .. } = &*live;
@@ -198,7 +200,8 @@ impl Hypervisor for Libvirt {
     }
 
     fn signal(&self, guest: &LocalGuest, signal: GuestSignal) {
-        // `virsh suspend` would wait for the guest's IO, which is stuck.
+        // Signal QEMU directly, because `virsh suspend` would wait for the guest's IO, which is
+        // stuck.
         let signal = match signal {
             GuestSignal::Suspend => Signal::STOP,
             GuestSignal::Resume => Signal::CONT,
@@ -244,7 +247,8 @@ impl Hypervisor for Libvirt {
     }
 
     async fn release_disks(&self, vm: &VmOrder) {
-        // If this fails, the daemon detaches them when no QEMU has come for five minutes.
+        // Ignore a failure, because the host daemon detaches the disks itself once no QEMU has
+        // connected for five minutes.
         if !self.live().contains_key(&vm.uuid) {
             drop(self.on_worker(vm, |host, vm| release_disks(host, vm).boxed_local()).await);
         }

@@ -19,7 +19,7 @@ const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
 const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 const STORES_PARALLEL: usize = 8;
 
-/// Everything that can make it necessary to store a VM.
+/// The local state of a VM. When any part of it changes, the state volume may need an update.
 #[derive(PartialEq, Eq)]
 struct Appearance {
     record: LocalRecord,
@@ -30,7 +30,7 @@ struct Appearance {
 
 #[derive(Default)]
 struct Progress {
-    /// How the VM looked before it was last dealt with.
+    /// The VM's local state at the last attempt to store it that needs no retry.
     settled: Option<Appearance>,
     /// The last error that was logged, and when to try again.
     failure: Option<(String, Instant)>,
@@ -79,7 +79,8 @@ async fn store(host: &VmHost, uuid: &str, progress: &mut Progress, now: Appearan
     let error = match tokio::time::timeout(STORE_TIMEOUT, keeper.store(uuid, now.guest)).await {
         Ok(Ok(StoreOutcome::Postponed)) if now.guest != GuestPresence::Absent => return,
         Ok(Ok(_)) => None,
-        // The VM was removed on another host.
+        // The state volume is gone because the VM was removed on another host, so there is nothing
+        // to store.
         Ok(Err(e)) if e.kind() == ErrorKind::NotFound && now.guest == GuestPresence::Absent => None,
         Ok(Err(error)) => Some(error.chain()),
         Err(_) => Some("the cluster does not answer".to_owned()),
@@ -88,7 +89,8 @@ async fn store(host: &VmHost, uuid: &str, progress: &mut Progress, now: Appearan
         *progress = Progress { settled: Some(now), failure: None };
         return;
     };
-    // A first failure is common, because firmware writes its variables all the time while it boots.
+    // Do not log the first failure. It is common while a guest boots, because the firmware keeps
+    // changing its variables while we read them.
     let Some((warned, _)) = &progress.failure else {
         progress.failure = Some((String::new(), clock::now()));
         return;

@@ -25,11 +25,12 @@ use ogee_os::panics::abort_on_panic;
 use ogee_os::signals::StopSignals;
 use std::path::Path;
 
-/// Is emptied when the host boots, but not when the monitor restarts.
+/// The monitor's files. The folder is emptied when the host boots, but survives a restart of the
+/// monitor.
 const RUN_FOLDER: &str = "/run/ogee-vm";
 
-/// Runs until SIGINT or SIGTERM. Suspended guests stay suspended, because they may have been
-/// replaced.
+/// Runs until SIGINT or SIGTERM. Suspended guests are not resumed at exit, because their VMs may
+/// have been restarted on another host.
 pub(crate) fn run(context: &Context, control: &ControlArgs) -> Result<()> {
     logging::start_for_daemon();
     abort_on_panic();

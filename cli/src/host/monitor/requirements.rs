@@ -62,7 +62,8 @@ fn check_machine(root: Node<'_, '_>) -> Result<()> {
         )
     };
     with(&["domcapabilities"], "").context("it cannot run this kind of machine")?;
-    // An emulated CPU may lack features, which libvirt tolerates for a guest without KVM.
+    // Compare the CPU only for a KVM guest. Under emulation, libvirt tolerates missing CPU
+    // features.
     let has_model = |cpu: &Node<'_, '_>| {
         child(*cpu, "model").is_some() && root.attribute("type") == Some("kvm")
     };
