@@ -104,7 +104,7 @@ pub(crate) struct UpgradeArgs {
     without_silent: bool,
 }
 
-/// The verdict with the worst problem, and then a line for each other one.
+/// The cluster's health with its worst problem, followed by a line for each other problem.
 fn headline(view: &StatusView) -> String {
     let verdict = match view.health {
         m::Severity::Served if view.problems.is_empty() => "OK: all guests are served",

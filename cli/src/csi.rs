@@ -205,7 +205,7 @@ pub(crate) async fn run(context: &Context, command: CsiCommand) -> Result<()> {
             if who.role != Role::Host || who.scope != Scope::Assigned {
                 return needs(&who, "access invite host NAME");
             }
-            // The plugin gives each mapping a folder with its own key.
+            // Leave out `--key-dir`, because the plugin passes each mapping its own key folder.
             let cluster =
                 cluster_arguments(&GlobalArgs { key_dir: None, ..context.global.clone() });
             let command = MapCommand { program: map_with.unwrap_or_else(program), cluster };

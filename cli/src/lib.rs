@@ -170,7 +170,7 @@ async fn act_as_client(c: &Context, command: Command) -> Result<()> {
     }
 }
 
-/// For a client command, one thread does its IO and one everything else.
+/// A runtime with two worker threads: one for a client command's IO, and one for everything else.
 fn two_threads() -> Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder.worker_threads(2).enable_all().build().or_failure("start the runtime")

@@ -187,7 +187,8 @@ pub(crate) async fn run(context: &Context, command: NvmeCommand) -> Result<()> {
         }
         NvmeCommand::Rm { export, force } => {
             let export = match client.nvme_export_info(export.name.clone()).await {
-                // An earlier attempt may have ended the export, but not yet fenced its owner.
+                // Send the request even if the export is gone, because an interrupted attempt may
+                // have removed it without yet fencing the gateway that served it.
                 Err(gone) if gone.kind() == ErrorKind::NotFound => {
                     return Ok(client.nvme_unexport(export.name, false).await?);
                 }
@@ -259,7 +260,8 @@ async fn disallow(
     let name = before.name();
     let changes = NvmeExportChanges { disallow: hosts, ..Default::default() };
     let after = client.nvme_change(&before, &changes).await?;
-    // The MDS accepts a former host, so that the command can be repeated.
+    // The MDS does not refuse a host that was already disallowed, so that the command can be
+    // repeated. Compare with the old list to say which hosts were removed now.
     let outcome = |nqn: &String| match before.hosts.iter().any(|host| host.nqn == *nqn) {
         true => {
             format!(

@@ -62,7 +62,7 @@ pub(crate) struct ScrubView {
     pub(crate) chunkserver: u32,
     /// `ordered`, `running`, `done`, `stopped`, `never`, `down` or `unknown` (no report).
     pub(crate) state: &'static str,
-    /// If its last report says that it runs: the age of that report.
+    /// The age of the chunkserver's last report, if that report says that the scrub is running.
     #[serde(skip)]
     seen_running: Option<Duration>,
     done_rows: u64,
@@ -117,7 +117,8 @@ impl From<m::Scrub> for ScrubView {
 }
 
 impl ScrubView {
-    /// Whether it runs, or may soon continue.
+    /// Whether the scrub is running, or its chunkserver went silent so recently that it may only be
+    /// restarting.
     pub(crate) fn is_under_way(&self) -> bool {
         self.seen_running.is_some_and(|silent| silent < SILENCE_LIMIT)
     }

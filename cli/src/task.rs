@@ -17,9 +17,9 @@ use serde_json::Value;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Keeps the table of `task ls` within about 100 columns.
+/// The width of a task's description in `task ls`, which keeps the table within about 100 columns.
 const ABOUT_CHARS: usize = 36;
-/// The newest errors below that table.
+/// The maximum number of error texts that `task ls` prints below its table.
 const REASONS_SHOWN: usize = 10;
 
 #[derive(Debug, Clone, Subcommand)]
@@ -83,7 +83,7 @@ pub(crate) fn why(task: &TaskView) -> &str {
     task.result.as_str().unwrap_or_default()
 }
 
-/// The state, and why nobody takes a queued task.
+/// The task's state and, for a queued task that no worker takes, what it is waiting for.
 fn state(task: &TaskView) -> String {
     match &task.waits_for[..] {
         "" => task.state.to_string(),
@@ -274,7 +274,8 @@ pub(crate) async fn wait(
             let new = || Progress::new(label, view.total_bytes, context.out.json);
             let bar = bar.get_or_insert_with(new);
             bar.set_total(view.total_bytes);
-            // A new owner restarts from zero but catches up quickly; hold the bar until then.
+            // Never move the bar back. A worker that takes over the task counts from zero again,
+            // but catches up quickly.
             bar.reach(view.done_bytes);
         }
         view = poller.again(|| stat(mds, id)).await?;

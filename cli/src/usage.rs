@@ -69,7 +69,7 @@ impl UsageRow {
         self.usage.iops() == 0 && self.usage.in_flight > 0
     }
 
-    /// Under [`titles`].
+    /// The row's cells, in the order of [`titles`].
     pub(crate) fn cells(&self) -> [String; COLUMNS] {
         let usage = &self.usage;
         let unless_zero = |number: u64| (number > 0).then_some(number);

@@ -296,7 +296,8 @@ fn new_size(text: &str) -> Result<NewSize, Box<dyn std::error::Error + Send + Sy
 }
 
 pub(crate) async fn run(context: &Context, command: VolumeCommand) -> Result<()> {
-    // These reach the cluster in their own way, or need only this host.
+    // The commands listed here connect to the cluster themselves, or need only this host. `manage`
+    // runs the others.
     match command {
         VolumeCommand::Attach(args) => Box::pin(attach::attach(context, args)).await,
         VolumeCommand::Detach(args) => attach::detach(context, args).await,
@@ -396,7 +397,8 @@ async fn assign(
     crate::access::warn_unconfirmed(out, &done.unconfirmed);
     out.result(&done, |_| match remove {
         [] => format!("{} may attach {volume}", add.join(", ")),
-        // A host may still reach it through a group.
+        // Do not say that the hosts have lost access, because they may still reach the volume
+        // through a group.
         hosts => format!("{volume} is no longer assigned to {}", hosts.join(", ")),
     })
 }
@@ -415,7 +417,8 @@ async fn remove(client: &Client, out: Output, args: RmArgs) -> Result<()> {
         .permanently(args.now)
         .force(args.force)
         .with_snapshots(args.with_snapshots);
-    // Only for the message. It may be a folder, or a deleted volume that still has snapshots.
+    // This lookup is only for the message, so it may fail: the name may be that of a folder, or of
+    // a deleted volume that still has snapshots.
     let before = match client.volume(args.volume.as_str()).await {
         Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
         found => found.ok(),

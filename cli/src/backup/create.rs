@@ -79,7 +79,7 @@ pub(crate) async fn back_up_vm(
     Box::pin(create(context, args, Guests::Frozen)).await
 }
 
-/// What happens to running guests while the snapshots are taken.
+/// Whether running guests are frozen while the snapshots are taken.
 #[derive(Debug, Clone, Copy)]
 enum Guests {
     Undisturbed,

@@ -119,7 +119,7 @@ impl RestoreView {
 /// anywhere, so it cannot resume an earlier restore.
 #[derive(Debug)]
 struct CommandDriver {
-    /// 0: none.
+    /// The id of the staging volume that is being filled, or 0 if there is none.
     staging: AtomicU64,
     progress: Progress,
 }
@@ -169,7 +169,8 @@ async fn restore_here(
     let repo = args.repo.open(context).await?;
     let asker = Asker { mds: Some(cluster.mds()), tenant: None };
     let index = repo.resolve_to_restore(backup, &asker).await.map_err(repo_failed)?;
-    // A marked backup gets here only by its id. An eager restore finds the damage itself.
+    // A backup that is marked as damaged gets here only if the user named it by id. Warn for a lazy
+    // restore, whose guest would run into the damage; a full restore finds it while copying.
     if args.lazy && repo.is_damaged(&index.key()).await.unwrap_or(false) {
         context.out.warn(&format!(
             "backup {} was found damaged, so the guest may get IO errors; see: ogee backup ls {}",

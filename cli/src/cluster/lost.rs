@@ -26,9 +26,9 @@ pub(crate) struct DeclareLostArgs {
 struct LossView {
     chunkservers: Vec<u32>,
     dry_run: bool,
-    /// They continue from one replica.
+    /// The copysets that continue from a single surviving replica.
     salvaged_copysets: Vec<u32>,
-    /// They have no usable replica.
+    /// The copysets that have no usable replica.
     lost_copysets: Vec<u32>,
     /// Chunkservers with unusable replicas of the lost copysets.
     remains_on: Vec<u32>,

@@ -158,7 +158,7 @@ async fn wait_until_idle(
     let mut poller = Poller::default();
     loop {
         let is_late = now() >= deadline;
-        // Set if the host may stop.
+        // This becomes `Some`, with the MDS's warnings, once the MDS agrees that the host may stop.
         let mut warnings = None;
         if leads(&host) == 0 || is_late {
             let reply = mds.check_stop(stop.clone()).await.context("check the stop")?;

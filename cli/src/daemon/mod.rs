@@ -27,7 +27,7 @@ pub(crate) struct DaemonArgs {
     pub config: PathBuf,
 }
 
-/// Runs an MDS until SIGINT or SIGTERM, on a single-threaded runtime.
+/// The subcommands of `ogee daemon`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum DaemonCommand {
     /// Run a node of the metadata service; a new node joins the cluster that its file names
@@ -160,8 +160,9 @@ pub(crate) fn allow_many_files() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
 }
 
-/// Runs a daemon on a single-threaded runtime. `run` must end when its signals come. An error
-/// that `is_final` gets the exit code of a wrong configuration, so systemd does not restart it.
+/// Runs a daemon on a single-threaded runtime. `run` must return when a stop signal arrives. If
+/// `is_final` is true for its error, the process exits with the code for a wrong configuration, so
+/// that systemd does not restart it.
 fn on_one_thread<E: Error + Send + 'static>(
     action: String,
     is_final: fn(&E) -> bool,

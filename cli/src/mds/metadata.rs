@@ -19,9 +19,10 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Chunkservers poll twice per second, so a live one reports well within this time.
+/// How long a recovery waits for the chunkservers' reports. They poll twice per second, so a live
+/// one reports well within this time.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long to wait for their first heartbeats.
+/// How long to wait for enough chunkserver heartbeats to tell whether the metadata is outdated.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
 const NO_COPY: &str = "nothing was changed: no chunkserver has a copy of the metadata, so no volume would be recovered. Name a copy that \
     `ogee admin mds backup` wrote: ogee admin mds recover --from FILE";
@@ -295,7 +296,8 @@ async fn gather(
         }
         if clock::now().saturating_duration_since(began) > REPORT_TIMEOUT {
             bar.finish();
-            // Do not suggest `--without` if the MDS knows that they are not lost.
+            // Do not suggest `--without` if the MDS knows that the silent chunkservers are not
+            // lost. A dry run shows that.
             let trial = m::FinishRecoveryRequest { recovery, dry_run: true, ..Default::default() };
             if let Err(refusal) = mds.finish_recovery(trial).await
                 && refusal.kind == MdsErrorKind::InUse

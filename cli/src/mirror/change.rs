@@ -65,7 +65,8 @@ pub(super) async fn run(
     let differing = changes.iter().filter(|it| it.skipped.is_none() && differs(it)).count();
     let is_primary = |it: &MirrorChange| it.mirror.role == MirrorRole::Primary;
     match missed.count() {
-        // The other reasons to skip a resync mean that there is nothing left to do.
+        // Fail a resync that was run at the wrong site. Any other reason to skip a resync means
+        // that there is nothing left to do.
         _ if action == MirrorAction::Resync
             && !changes.is_empty()
             && changes.iter().all(is_primary) =>

@@ -150,7 +150,8 @@ pub(crate) async fn run(context: &Context, command: PeerCommand) -> Result<()> {
         PeerCommand::Set(SetArgs { name, address, advertise, cancel_token, incoming }) => {
             let changes_pairing = cancel_token || !address.is_empty() || !advertise.is_empty();
             if !incoming.is_empty() {
-                // Apply these settings first, because the user may still decline to confirm them.
+                // Apply these settings before the pairing changes. They may need a confirmation,
+                // and if the user declines, nothing must have changed.
                 incoming.apply(&context.client()?, &name).await?;
             } else if !changes_pairing {
                 return Err(fail::usage("name what to change; see: ogee peer set --help"));

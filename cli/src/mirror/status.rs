@@ -22,7 +22,7 @@ fn listing(mirrors: &[MirrorInfo]) -> String {
     if mirrors.is_empty() {
         return "found no mirrored volume; see: ogee mirror --help".to_owned();
     }
-    // Short numbers are enough to show which volumes belong together.
+    // Number the groups from 1, because the table only has to show which volumes belong together.
     let mut groups = BTreeMap::new();
     for mirror in mirrors {
         let next = groups.len() + 1;

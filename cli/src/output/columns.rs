@@ -4,7 +4,7 @@ use super::counted;
 use ogee_common::table::Table;
 use std::fmt;
 
-/// No table has more columns.
+/// The maximum number of columns in a table.
 const COLUMNS_MAX: usize = 16;
 
 pub(crate) struct Columns<'a, T> {

@@ -266,7 +266,8 @@ async fn run_run(context: &Context, mds: &Mds, name: &str, detach: bool) -> Resu
     context.out.result(&policy, |_| outcome)
 }
 
-/// Waits for the latest run, or for one that takes its place, and for its snapshots and site task.
+/// Waits until the policy's latest run, or a later one that replaces it, has ended. Also waits for
+/// that run's snapshots, and for the task that writes the site record.
 async fn wait_for_run(context: &Context, mds: &Mds, policy: &mut PolicyInfo) -> Result<PolicyRun> {
     let id = id_text(policy.id);
     let repository = policy.spec.repository.clone();

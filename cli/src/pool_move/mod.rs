@@ -64,7 +64,8 @@ fn notices(path: &VolumePath, plan: &m::PoolMovePlan) -> Vec<String> {
             ),
         });
     } else if !parent.is_empty() {
-        // 0 may mean that the disks have not counted it yet.
+        // Name no size for 0, which may only mean that the chunkservers have not counted the shared
+        // data yet.
         let what = match plan.shared_bytes {
             0 => "data".to_owned(),
             bytes => format!("up to {}", ByteLen(bytes)),

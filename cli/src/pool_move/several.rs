@@ -177,7 +177,8 @@ async fn show_plan(context: &Context, volumes: &[m::Volume], to: &Destination) -
     let mds = context.mds()?;
     let mut moves = vec![];
     let mut room_bytes = 0;
-    // Each plan includes its volume's template, but only the first move copies that.
+    // Count each template only once. The plan of every clone includes its template, but only the
+    // first move copies it.
     let mut arrived = BTreeSet::new();
     for volume in volumes {
         let plan = mds.plan_pool_move(request_for(volume, &to.pool, 0)).await;

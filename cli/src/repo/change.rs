@@ -111,8 +111,8 @@ pub(super) async fn set(context: &Context, mds: &Mds, args: SetArgs) -> Result<(
     let old = listed.spec.unwrap_or_default();
     let before = match &settings.from {
         Some(path) => recovery_file::read(path, name)?,
-        // Leave out the id here. The MDS compares the ids too, and has a better message for a
-        // different repository.
+        // Drop the repository id, so that opening a different repository does not fail here. The
+        // MDS compares the ids too, and has a better message.
         None => RepoLocation { id: None, ..stored_location(mds, name).await? },
     };
     let was_host_local = !old.key_file.is_empty() || !old.credentials_file.is_empty();

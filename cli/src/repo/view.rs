@@ -47,7 +47,8 @@ pub(super) struct HostView {
     host: String,
     /// `ok`, `failing` or `checking`.
     state: &'static str,
-    /// It uses its own configuration file for this name.
+    /// Whether this snapclone takes the repository's settings from its own configuration file
+    /// instead of from the cluster.
     local: bool,
     error: Option<String>,
 }

@@ -123,7 +123,8 @@ impl Sampler {
     }
 
     fn volume_rows(&self) -> Vec<UsageRow> {
-        // Such a volume is newer than the list, or is deleted and has a snapshot in use.
+        // Also show volumes that have IO but are not in the cached list. They are newer than the
+        // list, or are deleted and have a snapshot in use.
         let unlisted = self.usage.loads.keys().filter(|id| !self.volumes.contains_key(id));
         let unlisted = unlisted.map(|&id| UsageRow {
             name: id_text(id),
