@@ -132,8 +132,9 @@ impl DaemonSpec {
         Ok(replace_file(&config, &text, None)?)
     }
 
-    /// Called once the cluster has served. From then on, an MDS node that lost its data must not
-    /// start as a new one. A node that has not joined yet (two of three can serve) still may.
+    /// Turns `bootstrap` off in an MDS node's configuration once the cluster has served, so that a
+    /// node that loses its data cannot start as a new one. A node that has not joined yet keeps the
+    /// setting, because two of three nodes can serve without it.
     pub(crate) fn settle(&self) -> Result<()> {
         if self.role != Role::Mds || !self.data().join(MDS_IDENTITY).exists() {
             return Ok(());

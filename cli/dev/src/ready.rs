@@ -18,7 +18,8 @@ use std::process::Child;
 use std::time::Duration;
 
 const POOL: &str = "default";
-/// A port that is still in use after this time belongs to another process.
+/// How long to wait for a daemon's port to become free. If it is still in use then, it belongs to
+/// another process.
 const PORT_LIMIT: Duration = Duration::from_secs(5);
 const LEADER: &str = "a leader of the MDS";
 const POLL: Duration = Duration::from_millis(50);
@@ -190,7 +191,8 @@ impl ExpectedChunkserver {
         (spec.role == Role::Chunkserver).then_some(Self { name, addr, started })
     }
 
-    /// Whether the MDS has heard from this process, not only from its predecessor.
+    /// Whether the MDS has heard from this chunkserver since we started it, and not only from an
+    /// earlier process at the same address.
     fn is_up(&self, known: &[m::Chunkserver]) -> bool {
         let heard = |c: &m::Chunkserver| {
             let silent = Duration::from_millis(c.silent_ms);
@@ -230,7 +232,8 @@ async fn look(
     let Some(status) = answer(mds.cluster_status().await, "cluster status")? else {
         return Ok(Some(LEADER.to_owned()));
     };
-    // Otherwise `ogee status` would complain about followers that report half a second later.
+    // Wait for the followers of a new cluster too. They report half a second after the leaders, and
+    // `ogee status` would list them as a problem until then.
     if status.replicas_stuck > 0 && status.volumes == 0 {
         return Ok(Some("the followers of copysets".to_owned()));
     }
@@ -246,7 +249,8 @@ async fn look_for_snapclone(mds: &MdsClient) -> Result<Option<String>> {
 
 async fn look_for_gateways(mds: &MdsClient, gateways: &[DaemonSpec]) -> Result<Option<String>> {
     let known = answer(mds.list_nvme_gateways().await, "list gateways")?.unwrap_or_default();
-    // The MDS may have heard only the predecessor of a process that does not listen yet.
+    // Also check that the gateway accepts connections, because the MDS may still list it as up from
+    // before a restart.
     let is_up = |spec: &DaemonSpec| {
         known.gateways.iter().any(|gateway| gateway.up && gateway.name == spec.name)
             && std::net::TcpStream::connect_timeout(&spec.addr, POLL).is_ok()
