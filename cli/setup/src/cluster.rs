@@ -17,7 +17,8 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::time::Duration;
 
-/// Long enough for the host that was restarted before this one to count as steady.
+/// How long to wait until this host's daemons may be stopped. In a rolling restart, that is enough
+/// for the MDS to count the previously restarted host as stable again.
 const TIME_LIMIT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
 

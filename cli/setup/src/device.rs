@@ -158,7 +158,8 @@ impl BlockDevice {
                 return Err(in_use(&format!("{} {how}", part.path.display())));
             }
         }
-        // The kernel refuses this for swap, for mounts in other namespaces, and for all holders.
+        // An exclusive open finds the remaining users: the kernel refuses it for swap, for mounts
+        // in other namespaces, and for any other exclusive holder.
         let exclusive = OFlags::EXCL.bits().cast_signed();
         let mut file = match File::options().read(true).custom_flags(exclusive).open(&self.path) {
             Err(error) if error.kind() == ErrorKind::ResourceBusy => {

@@ -449,7 +449,8 @@ impl<'a> HostDisks<'a> {
         let locals = self.configure(&disks, &names, place, &known, &old_mounts).await?;
         drop(lock);
         let finish = async {
-            // This call drains the whole drive.
+            // Marking a chunkserver out drains its whole drive. Skip that if the drive stays in
+            // service and the chunkserver to be replaced is already out or lost.
             if !(keeps_drive && is_given_up(named)) {
                 let out = mds::SetOutRequest { chunkserver: id, out: true };
                 self.mds().set_out(out).await.context(format!("mark chunkserver {id} out"))?;
@@ -550,7 +551,8 @@ impl<'a> HostDisks<'a> {
             None => !is_used,
             Some(local) if is_old(local) => !is_used,
             Some(local) => {
-                // A replacement marks the old disk out before it starts the new one.
+                // `replace` marks the old disk out before it starts the new one. So if the old disk
+                // is not out, a registered chunkserver cannot come from an earlier run.
                 let is_begun = is_given_up(old);
                 let registered = known.iter().rfind(|other| local.listens_at(other));
                 (&local.config.pool, &local.config.zone) == (&old.pool, &old.zone)

@@ -54,9 +54,10 @@ const WORKER_FILE: &str = "snapclone.toml";
 /// What the user says about this host.
 #[derive(Debug)]
 pub struct HostOptions<'a> {
-    /// Where other hosts reach this one's MDS node; see [`mds_on`]. `None`: as before.
+    /// The address at which other hosts reach this host's MDS node; see [`mds_on`]. `None` keeps
+    /// the configured address.
     pub address: Option<Address>,
-    /// Move the daemons to `address`. Unless `join` is empty, it replaces the other nodes.
+    /// Move the daemons to `address`. A non-empty `join` then replaces the list of other MDS nodes.
     pub changes_address: bool,
     /// The host name.
     pub host: String,
@@ -100,11 +101,11 @@ pub struct SetupReport {
     pub disks: Vec<PathBuf>,
     /// The units of this host.
     pub units: Vec<String>,
-    /// Whether one of them is new.
+    /// Whether any of `units` is new.
     pub new_units: bool,
     /// Whether the MDS is empty, and needs `ogee admin mds recover`.
     pub new_mds: bool,
-    /// Whether they were started.
+    /// Whether the units were started.
     pub started: bool,
     /// The units that did not start, of disks that the command neither named nor stopped.
     pub failed: Vec<String>,
@@ -155,7 +156,7 @@ pub async fn set_up(args: HostOptions<'_>) -> Result<SetupReport> {
 struct AddedDisk<'a> {
     /// The ports of this host's chunkservers that the cluster knows.
     taken_ports: Vec<u16>,
-    /// Its mount points, if it needs some and these are free.
+    /// Mount points to use for the disk, if it needs any and these are free.
     preferred: &'a [PathBuf],
     /// The name of its drive for each chunkserver, chosen while a replaced drive was still mounted.
     drive_names: &'a [Option<String>],
@@ -506,7 +507,7 @@ fn check_addresses(own: &Address, join: &[Address]) -> Result<Vec<Address>> {
     Ok(others)
 }
 
-/// The chunkserver for a mount point, which gives it its name.
+/// Describes the chunkserver for a mount point. It is named after the mount point's folder.
 fn disk(dir: &Path) -> Result<Disk> {
     Disk::mounted(dir).ok_or_else(|| {
         let why = "the folder's name may contain only letters, digits, '.', '_' and '-'";

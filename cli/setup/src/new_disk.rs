@@ -122,7 +122,8 @@ impl NewDisk {
         Ok((Self::Erasable(device), contents))
     }
 
-    /// The device that the command writes to. Only the first partition of a drive returns it.
+    /// The device that the command writes to. For a drive that is to be partitioned, only the first
+    /// partition returns the drive, so that it is listed once.
     pub(crate) const fn device(&self) -> Option<&BlockDevice> {
         match self {
             Self::Mounted(_) | Self::Partition(_, 1..) => None,
@@ -369,7 +370,8 @@ async fn refuse_if_needed(
         Ok::<_, crate::CliError>((needed, objections, foreign))
     };
     let by_hand = advice_to_erase(device);
-    // Needed data comes first, because the other refusals advise erasing the whole device.
+    // Report data that the cluster needs before any other objection, because the other messages
+    // advise erasing the whole device.
     let (ids, why) = match asked.await {
         Ok((needed, objections, _)) if !needed.is_empty() => {
             let why = format!(

@@ -47,8 +47,8 @@ pub fn set_nvme_gateway(root: &Path, listen: Option<SocketAddr>, start: bool) ->
     let file = write_client_file(root, &plan::with_nvme_gateway(&present, listen))?;
     for verb in verbs(listen.is_some()).iter().filter(|_| start) {
         if let Err(error) = systemctl(verb, UNIT) {
-            // The daemon refuses to drop an NVMe host's only path. Restore the file, so that its
-            // next start does not drop the path either.
+            // The reload fails, for example, if it would take away an NVMe host's only path.
+            // Restore the file, so that the daemon's next start does not drop that path either.
             write_client_file(root, &present)?;
             return Err(error);
         }

@@ -18,7 +18,8 @@ const NAME: &str = "ogee";
 const DEFAULT_MAX: u64 = 4;
 /// By default, no partition is smaller, because each chunkserver has its own log and reserve.
 const DEFAULT_BYTES_MIN: u64 = 200 << 30;
-/// By default, chunkservers leave half of the cores and of the memory to guests and the kernel.
+/// By default, a host gets at most one chunkserver for this many cores and for `MEMORY_BYTES_EACH`
+/// of memory, which leaves half of both to guests and the kernel.
 const CORES_EACH: u64 = 2;
 const MEMORY_BYTES_EACH: u64 = 4 << 30;
 /// Left free for the two copies of the partition table, and for alignment.

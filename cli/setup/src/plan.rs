@@ -40,7 +40,7 @@ pub(super) struct Disk {
     /// Name of the systemd unit instance and of the configuration file.
     name: String,
     pub(super) data_dir: PathBuf,
-    /// Where it has served before.
+    /// Where the disk belonged in the cluster, if it has been used before.
     pub(super) former: Option<DiskPlacement>,
     /// See [`ChunkserverConfig::drive`].
     pub(super) drive: Option<String>,
@@ -75,7 +75,7 @@ pub(super) struct SetupRequest {
     /// The ports that the cluster's chunkservers have at this address. A new disk must not get one,
     /// because the MDS would take it for the old disk with its file system not mounted.
     pub(super) registered_ports: Vec<u16>,
-    /// Move the daemons to `address`. Unless `join` is empty, it replaces the other nodes.
+    /// Move the daemons to `address`. A non-empty `join` then replaces the list of other MDS nodes.
     pub(super) changes_address: bool,
     /// Give each new chunkserver its own zone.
     pub(super) one_host: bool,
@@ -110,11 +110,11 @@ pub(super) struct SetupPlan {
     pub(super) units: Vec<String>,
     /// If the request names disks: the units of the other disks.
     pub(super) bystanders: Vec<String>,
-    /// Whether one of them is new.
+    /// Whether any of `units` is new.
     pub(super) new_units: bool,
     /// All MDS nodes that this host knows of.
     pub(super) nodes: Vec<Address>,
-    /// The peers that its MDS node had before.
+    /// The peers that this host's MDS node had before the change.
     pub(super) former_nodes: Vec<Address>,
     /// Whether the host had no configuration of an MDS node.
     pub(super) is_new_host: bool,
@@ -181,7 +181,8 @@ impl SetupRequest {
         self.new_mds || self.changes_address
     }
 
-    /// Where a daemon is to listen that has listened at `old`.
+    /// The listen address for a daemon that has listened at `old` so far. If the host's address
+    /// changes, the daemon keeps its port.
     fn listen_for(&self, old: &Address) -> Address {
         if self.changes_address { self.address.with_port(old.port()) } else { old.clone() }
     }
