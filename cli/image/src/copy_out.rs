@@ -153,7 +153,7 @@ fn changes<D: BlockDevice>(
 
 async fn read<D: BlockDevice>(device: &D, piece: CopyRange) -> Result<CopyRange, IoError> {
     let RangeContent::Unread = piece.content else { return Ok(piece) };
-    // A block is no longer than a request.
+    // The conversion cannot fail, because a piece to be read is at most `REQUEST_BYTES_MAX` long.
     let len = u32::try_from(piece.len).unwrap_or(REQUEST_BYTES_MAX);
     let data = device.read(piece.offset, len).await?;
     Ok(CopyRange { content: RangeContent::Data(data), ..piece })

@@ -74,7 +74,8 @@ impl PartialFile {
         DirBuilder::new().mode(0o700).create(&folder).on_file("create", &folder)?;
         let scratch = folder.join(self.target.file_name().unwrap_or_default());
         self.scratch_dir = Some(folder);
-        // The program truncates this file, which keeps its mode.
+        // Create the file now with a private mode. The external program only truncates it, so the
+        // mode stays.
         let empty = File::options().write(true).create_new(true).mode(PRIVATE).open(&scratch);
         empty.on_file("create", &scratch)?;
         Ok(scratch)

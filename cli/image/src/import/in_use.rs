@@ -76,8 +76,9 @@ pub(crate) fn lock_for_writing(file: &File, path: &Path) -> Result<()> {
     Err(fail::conflict(text))
 }
 
-/// Opens a block device so that nobody can mount it. Fails with `ErrorKind::Conflict` if it is
-/// mounted or another program holds it in the same way. QEMU does not.
+/// Opens a block device exclusively, so that nobody can mount it. Fails with `ErrorKind::Conflict`
+/// if it is mounted or another program has opened it exclusively. This does not detect QEMU, which
+/// opens devices without `O_EXCL`.
 pub(crate) fn open_exclusively(path: &Path, write: bool) -> Result<File> {
     let opened = File::options().read(true).write(write).custom_flags(libc::O_EXCL).open(path);
     opened.map_err(|e| {

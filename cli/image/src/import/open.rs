@@ -99,7 +99,7 @@ impl OpenedImage {
         }
         if path.metadata().is_ok_and(|m| m.file_type().is_fifo()) {
             let path = path.clone();
-            // Waits for a writer.
+            // Open the FIFO on a blocking thread, because the open waits for a writer.
             let pipe = blocking(READING, move || File::open(&path).on_file("open", &path));
             let input = Input::file(pipe.await?, None, checksum);
             return Ok(Self::Packed(PackedImage { input, wanted }));

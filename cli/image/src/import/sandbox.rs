@@ -273,7 +273,8 @@ fn drop_capabilities() -> io::Result<()> {
     // SAFETY: both arrays have the layout of version 3.
     check(unsafe { libc::syscall(libc::SYS_capget, header.as_mut_ptr(), sets.as_mut_ptr()) })?;
     if sets == [0; 6] {
-        // The console's unit has no capabilities, and forbids capset.
+        // There is nothing to drop. Skip capset, because the web console's systemd unit, which has
+        // no capabilities, forbids that call.
         return Ok(());
     }
     let kept = sets[0] & DAC_READ_SEARCH;

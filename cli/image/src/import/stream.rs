@@ -33,7 +33,8 @@ pub(super) struct StreamedDisk {
     pub size_bytes: u64,
     /// The size required by the partition table or file system.
     whole_bytes: Option<u64>,
-    /// A VHD of a fixed size is a raw disk with a footer.
+    /// Whether to look for a VHD footer at the end and leave it out. A fixed-size VHD is a raw disk
+    /// followed by such a footer.
     may_be_vhd: bool,
 }
 
