@@ -70,7 +70,8 @@ impl SocketLock {
         self.client
     }
 
-    /// Cleans up after a failed attach. Keeps a predecessor's file, as it may still be attached.
+    /// Removes the lock file after a failed attach, if this process created it. A file from an
+    /// earlier daemon stays, because a volume may still be attached under its client id.
     pub fn not_attached(&self) {
         if self.is_new {
             self.released();

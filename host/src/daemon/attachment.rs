@@ -295,8 +295,9 @@ impl Attachment {
     pub(super) fn is_connected(&self) -> bool {
         match self.stats() {
             Some(SocketStats::VhostUser(stats)) if stats.connections() > 0 => stats.is_connected(),
-            // Other vhost-user hypervisors need not count: the identity stamp stops them from
-            // resuming on whatever the socket serves next.
+            // While no server runs, count only inherited clients and a known QEMU. Any other
+            // hypervisor that reconnects later is safe, because its identity stamp keeps it from
+            // resuming on a different volume.
             None if self.spec.protocol == Protocol::VhostUser => {
                 self.inherited().is_some_and(|(_, has_clients)| has_clients)
                     || self.qemu().is_some()
@@ -635,8 +636,8 @@ impl Attachment {
     ) -> Result<()> {
         let info = disk.first_attach().attach_info();
         match context.served_record(&self.spec).filter(|_| holder.epoch.0 == 0) {
-            // The socket's record does not apply, because the guest's caches are not from an
-            // earlier run on this socket.
+            // Discard the record of what this socket served last. It does not apply if the MDS has
+            // verified the guest's boot epoch, or if the guest migrates here from another host.
             Some(record) if is_checked || holder.incoming => record.forget()?,
             Some(record) if self.spec.protocol == Protocol::VhostUser => {
                 let last = record.mark_if_outdated(VolumeVersion::before_open(info))?;

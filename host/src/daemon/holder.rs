@@ -27,7 +27,8 @@ pub(crate) struct OpenRequest {
     pub migrations: u64,
 }
 
-/// The attaches for one guest process on this host.
+/// The identity under which one guest process on this host attaches a volume. It is saved in the
+/// state file, so that a restarted daemon can resume the attach.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Holder {
@@ -135,8 +136,9 @@ impl Holder {
         if let Some(disk) = open(OpenMode::Resume, self.boot).await? {
             return Ok(Some(disk));
         }
-        // A stopping daemon detaches unused volumes, so attach anew if no other client has attached
-        // since. Passing the boot epoch ensures that none does between this lookup and our open.
+        // The resume fails if the previous daemon detached the unused volume when it stopped.
+        // Attach anew in that case, provided that no other client has attached since. Passing the
+        // boot epoch ensures that none does between this lookup and our open.
         let found = look_up_disk(cluster, spec.disk, name).await?;
         let is_untouched = self.epoch.0 != 0
             && !found.attached

@@ -65,7 +65,7 @@ fn bind(addr: SocketAddr) -> io::Result<TcpListener> {
     Ok(listener)
 }
 
-/// What a successor checks before an upgrade.
+/// The state of the running gateway, which the new daemon checks before it accepts an upgrade.
 #[derive(Serialize, Deserialize)]
 pub(super) struct NvmeOffer {
     options: NvmeOptions,

@@ -197,7 +197,8 @@ impl Daemon {
         added.iter().map(|attachment| self.begin(attachment, StartReason::Kept)).collect()
     }
 
-    /// Releases leftovers, and the volumes of VMs that disappeared without notice. Never returns.
+    /// Periodically releases holders that are no longer served, and detaches the volumes of VMs
+    /// that disappeared without notice. Never returns.
     pub(super) async fn miss_guests(self: Arc<Self>) {
         loop {
             if let Err(error) = self.release_leftovers(None).await {
@@ -455,8 +456,8 @@ impl Daemon {
         self.end_one(&attachment, &turn).await
     }
 
-    /// Ends a kept attachment. If the MDS is unreachable, the detach is retried later, by the next
-    /// daemon if necessary.
+    /// Removes an established attachment from the state file, and then ends it. If the MDS is
+    /// unreachable, the detach is retried later, by the next daemon if necessary.
     async fn end_one(
         &self,
         attachment: &Arc<Attachment>,
@@ -467,7 +468,8 @@ impl Daemon {
         self.remove(attachment).await
     }
 
-    /// Ends an attachment that is not kept.
+    /// Stops and detaches an attachment that the next daemon would not serve (see `table.rs`), and
+    /// removes it from the table.
     async fn remove(&self, attachment: &Arc<Attachment>) -> Result<(), ControlRefusal> {
         attachment.end(ResumeWhen::Asked);
         let ended = attachment.wait_ended().await;
@@ -570,7 +572,8 @@ fn serves_already(
     let is_enough = match owner {
         _ if spec.read_only => is_nbd || connected || there.spec.queues >= spec.queues,
         None => connected || guests.is_empty(),
-        // Another task of this VM may be about to connect.
+        // Keep the same VM's attachment even if nothing is connected, because the process that
+        // requested it earlier may be about to connect.
         Some(_) if spec.until_detached && there.spec.until_detached => guests.iter().any(is_asker),
         // Reuse the attachment only for a running VM that repeats its request. A VM that starts
         // gets a new holder.

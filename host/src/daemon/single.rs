@@ -127,7 +127,8 @@ async fn start(launcher: &dyn Launcher, config: &SingleConfig) -> Result<Started
     let begin = StartReason::Asked(OpenRequest { steal, ..OpenRequest::default() });
     let (daemon, mut attachments) = files.daemon(config.mode(), cluster, chosen)?;
     let attachment = attachments.remove(0);
-    // The attach comes last: it may take the volume from a guest elsewhere.
+    // Attach last, because the attach may take the volume from a guest elsewhere, and we must not
+    // fail after that.
     let start = async {
         let metrics = config.metrics.map(|addr| serve_metrics(addr, daemon.clone())).transpose()?;
         daemon.start(&attachment, begin).await.map(|()| metrics)

@@ -189,7 +189,7 @@ struct TableWriter {
     file: StateFile,
     /// The number of saves requested so far.
     asked: AtomicU64,
-    /// The last request that has been written. A writer holds this lock.
+    /// The value of `asked` that the last write has covered. The lock is held during a write.
     written: Mutex<u64>,
 }
 

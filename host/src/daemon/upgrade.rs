@@ -63,7 +63,8 @@ const GO: u8 = b'G';
 
 /// Timeout for the other daemon's preparation, during which the guests are still served.
 const PREPARE_LIMIT: Duration = Duration::from_secs(60);
-/// How long each daemon may delay control requests. Their clients wait three times as long.
+/// How long the old and the new daemon may each delay control requests during an upgrade. A client
+/// of the control socket waits three times as long for its reply.
 pub(super) const CONTROL_DELAY_MAX: Duration = Duration::from_secs(20);
 /// Timeout for each step during which the guests' IO is paused.
 const FROZEN_LIMIT: Duration = Duration::from_secs(5);
@@ -408,7 +409,8 @@ pub(super) async fn take_over(
         prepared = within(PREPARE_LIMIT, "the running daemon or the MDS", Box::pin(prepared)) => prepared??,
     };
     wire.0.write_u8(ACCEPTED).await.map_err(UpgradeError::from)?;
-    // No timeout: the old daemon may have stopped permanently, and then the guests have only us.
+    // Wait without a timeout. The old daemon may already have stopped its IO permanently, so if we
+    // gave up, nobody would serve the guests.
     expect(&mut wire, GO).await.map_err(UpgradeError::from)?;
     logging::start_for_daemon();
     inheritance.upgrades._path = BoundSocket::adopt(&path).ok();

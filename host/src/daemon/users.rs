@@ -18,13 +18,14 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 const SETTLE_INTERVAL: Duration = Duration::from_millis(20);
-/// Polls to wait while the process is alive, so that the server can notice a connection that was
-/// just closed.
+/// How many times `settle` polls while the connected process is alive. That gives the server time
+/// to notice a connection that was just closed.
 const SETTLE_POLLS_LIVE: u32 = 10;
-/// Polls to wait for the requests of a process that has exited.
+/// How many times `settle` polls at most, while the requests of an exited process complete.
 const SETTLE_POLLS_MAX: u32 = 250;
 
-/// The mark of all processes on other hosts or in other pid namespaces.
+/// The identifier that stands for all processes that we cannot inspect, because they are on other
+/// hosts or in other pid namespaces.
 fn unseen() -> String {
     format!("unseen {}", process::this_boot())
 }
@@ -163,8 +164,8 @@ impl SocketUsers {
         }
     }
 
-    /// Waits briefly for closing connections to end. A connection that stays open long after its
-    /// process has exited was passed on to another process.
+    /// Waits briefly for closing connections to end. The wait is bounded, because a process that
+    /// has exited may have passed its connection on to another process.
     pub(crate) async fn settle(&self, stats: Option<&SocketStats>) {
         for poll in 0..SETTLE_POLLS_MAX {
             let may_end = |user: &UserProcess| poll < SETTLE_POLLS_LIVE || !user.may_run();

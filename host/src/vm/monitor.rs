@@ -146,7 +146,8 @@ pub async fn wait_until_reported(uuid: &str, recall: impl Fn() -> MonitorMemory)
             sleep(ARRIVAL_POLL_INTERVAL).await;
         }
     };
-    // After a timeout, status reports the VM until the monitor does.
+    // After a timeout, let the guest start anyway. `ogee status` lists the VM as unprotected until
+    // the monitor has reported the guest.
     let _ = timeout(ARRIVAL_TIMEOUT, is_reported).await;
 }
 
@@ -158,15 +159,15 @@ struct WatchedVm {
     /// its guest is suspended.
     is_protected: bool,
     lease: Option<Lease>,
-    /// The restart attempt that has ended here (0 for a destroyed guest), and the failure to report
-    /// to the MDS while the VM has no guest.
+    /// The number of the restart attempt that has ended on this host (0 if the guest was
+    /// destroyed), and the error text. Both are reported to the MDS while the VM has no guest here.
     ended: Option<(u64, String)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct Lease {
     process: u64,
-    /// By [`Hypervisor::uptime`].
+    /// When the lease expires, as a value of [`Hypervisor::uptime`].
     expires: Duration,
     is_suspended: bool,
     /// Whether the MDS has granted a lease to this process, and so has recorded it.
@@ -335,7 +336,7 @@ impl<H: Hypervisor> Monitor<H> {
             }
             let is_freezing = !self.orders.borrow().freezes.is_empty();
             let pause = if is_freezing { FREEZE_REPORT_INTERVAL } else { REPORT_INTERVAL };
-            // Either way, it is time for the next report.
+            // Wait for the interval to pass, or until there is news to report.
             let _ = timeout(pause, self.news.notified()).await;
         }
     }

@@ -123,7 +123,8 @@ fn current(
     let valid = [first, second].into_iter().filter_map(|slot| decode(slot, place));
     match valid.max_by_key(|stored| stored.sequence) {
         Some(stored) => Ok(Some(stored)),
-        // The very first write goes to the first slot, and may have been interrupted.
+        // Treat the volume as blank if only its very first write, which goes to the first slot, may
+        // have been interrupted.
         None if second.iter().all(|byte| *byte == 0)
             && (first.starts_with(MAGIC) || first.starts_with(&[0; HEADER_BYTES])) =>
         {

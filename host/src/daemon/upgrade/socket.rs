@@ -104,7 +104,8 @@ impl SocketHolder {
 #[derive(Serialize, Deserialize)]
 pub(super) enum SocketHead {
     VhostUser(ServerState),
-    /// Each client's agreement and generation.
+    /// For each NBD client, the result of its handshake and the generation of the disk that it
+    /// knows.
     Nbd(Vec<(Agreement, u64)>),
 }
 

@@ -54,7 +54,8 @@ pub(super) fn scoped_command(files: &MappingFiles, program: &Path) -> Option<Com
 pub fn unmap_at_shutdown(limit: Duration) -> Result<()> {
     for_each_mapping(|files, record| {
         let start = clock::now();
-        // The watchdog removes the record when it gives up.
+        // Retry until the mapping's record is gone, which also happens when the watchdog unit
+        // disconnects a device that does not answer.
         while files.record().is_some() {
             if record.is_attached() {
                 remove_users(record.index);

@@ -274,7 +274,8 @@ impl Supervisor<'_> {
                 Err(error) => return Err(HostError::Kernel(error)),
             }
             if !is_taken(&socket).or_failure("check a connection")? {
-                // The kernel has not noticed yet that the old one is dead.
+                // The kernel has not taken the new socket, because it has not yet noticed that the
+                // old connection is dead. A later call tries again.
                 break;
             }
             tracing::info!(target: "controlpath", live = self.live.len() + 1, "the kernel has a new connection");

@@ -68,7 +68,8 @@ pub fn unmap(dir: &Path, record: MappingRecord, force: bool) -> BoxFuture<'_, Re
 }
 
 pub(super) fn take_down(files: &MappingFiles, record: &MappingRecord, force: bool) -> Result<()> {
-    // Another mapping may own the device by now.
+    // Touch the device only if it still belongs to this mapping, because another mapping may have
+    // taken its number.
     let is_ours = record.is_attached();
     let held = if is_ours && !force { Some(flushed(files, record)?) } else { None };
     if let Some(supervisor) = child::find_supervisor(record.supervisor_pid, &record.volume) {
