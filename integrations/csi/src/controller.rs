@@ -90,7 +90,7 @@ impl ControllerService {
         let accesses = AccessType::of_all(&r.capabilities, &labels)?;
         let floor = accesses.iter().map(AccessType::bytes_min).max().ok_or_else(no_capabilities)?;
         let range = SizeRange::of(r.range)?;
-        // Nomad sends an empty source for none.
+        // Treat an empty source as none, because that is what Nomad sends for a blank volume.
         let source = r.source.filter(|source| *source != w::Source::default());
         let source_id = source.as_ref().and_then(|s| s.snapshot.as_ref().or(s.volume.as_ref()));
         let source_id = source_id.map_or("none", |source| &source.id);

@@ -24,7 +24,8 @@ use tonic::Status;
 
 pub(crate) const PAGE: usize = 4096;
 const PIECE: usize = 256 << 10;
-/// Zeros follow, to the end of the page.
+/// The start of the marker page, which shows that formatting has begun. The rest of the page is
+/// zeros.
 const MARKER: &[u8] = b"ogee csi: this volume is being formatted, and holds no data\n";
 /// The largest image that is formatted, because a local file cannot be as large as the largest
 /// volume. The file system is grown to the volume's size when it is mounted.

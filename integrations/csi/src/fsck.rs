@@ -71,7 +71,7 @@ pub(crate) async fn needs_recovery(
     let mut lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
     while let Some(line) = lines.next_line().await.or_internal("read from xfs_logprint")? {
         if let Some((_, state)) = line.split_once("state: ") {
-            // Stop here, or it would print the whole log.
+            // Kill xfs_logprint now, or it would go on to print the whole log.
             child.kill().await.or_internal("end xfs_logprint")?;
             return Ok(state.contains("DIRTY"));
         }
