@@ -182,18 +182,21 @@ impl SharedRows {
         read(&Tx::for_reader(&*self.store, &self.resident.read().tables))
     }
 
-    /// Like [`SharedRows::read`]. The two must not be nested.
+    /// Reads the sums over all volumes. Must not be called inside [`SharedRows::read`], or the
+    /// reverse, because both take the same lock and could deadlock.
     pub fn volume_totals<T>(&self, read: impl FnOnce(&VolumeTotals) -> T) -> T {
         read(&self.resident.read().volumes)
     }
 
-    /// Must not be called inside [`SharedRows::read`].
+    /// The addresses of the chunkservers. Must not be called inside [`SharedRows::read`], which
+    /// holds the same lock.
     pub fn addresses(&self) -> Result<Arc<ChunkserverAddresses>, RowError> {
         let resident = self.resident.read();
         resident.addresses(&Tx::for_reader(&*self.store, &resident.tables))
     }
 
-    /// Must not be called inside [`SharedRows::read`].
+    /// All NVMe exports and gateways. Must not be called inside [`SharedRows::read`], which holds
+    /// the same lock.
     pub fn nvme(&self) -> Arc<NvmeRows> {
         self.resident.read().nvme.clone()
     }

@@ -62,7 +62,7 @@ pub struct VolumeInfo {
     pub id: VolumeId,
     pub path: String,
     pub tenant: Option<String>,
-    /// Its tenant's.
+    /// The IO limits that an admin has set for the volume's tenant.
     pub ceiling: VolumeLimits,
     pub hosts: Vec<String>,
     pub size_bytes: u64,
@@ -77,10 +77,10 @@ pub struct VolumeInfo {
     pub snapshots: u32,
     pub epoch: AttachEpoch,
     pub boot: AttachEpoch,
-    /// As in a disk id.
+    /// The cluster's id, shortened to the form that disk ids contain.
     pub cluster: u64,
     pub owner: Option<Owner>,
-    /// The source's epoch, and the destination's description.
+    /// During a live migration, the source's attach epoch and the description of the destination.
     pub migration: Option<(AttachEpoch, String)>,
     pub attached_by: Option<String>,
     pub depth: u32,
@@ -120,7 +120,7 @@ pub struct SnapshotInfo {
     pub origin: Option<OriginRow>,
     /// The disk id that its volume has adopted.
     pub volume_adopted: Option<DiskId>,
-    /// As in a disk id.
+    /// The cluster's id, shortened to the form that disk ids contain.
     pub cluster: u64,
 }
 
@@ -135,8 +135,8 @@ pub struct Grant {
     pub size_bytes: u64,
     pub ancestry: Vec<(LayerId, VolumeSeq)>,
     pub cluster: [u8; 16],
-    /// The bottom layer and its backup, if it has one. Grants are never stored, so their format may
-    /// change.
+    /// The nearest layer that still reads from a backup, among the granted layer and its ancestors,
+    /// together with that backup.
     pub backup: Option<(LayerId, BackupRow)>,
 }
 

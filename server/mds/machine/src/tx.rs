@@ -19,7 +19,8 @@ use std::ops::Bound;
 pub enum RowError {
     #[error("access metadata rows")]
     Store(#[from] StoreError),
-    /// An entry refers to data outside the log. The MDS writes none, so this is not its log.
+    /// A log entry refers to data that is stored outside the log. The MDS never writes such
+    /// entries, so the log is not an MDS log.
     #[error("the log refers to data of a chunkserver")]
     Placed,
     /// A value does not match its table's row type.
@@ -207,7 +208,8 @@ impl<'a> Tx<'a> {
             .range((start, Bound::Unbounded))
             .take_while(|(key, _)| inside(key))
             .collect();
-        // At most one stored row is hidden per change, so this many stored rows are always enough.
+        // Each uncommitted change hides at most one stored row, so reading this many stored rows is
+        // always enough to return `limit`.
         let enough = limit.saturating_add(changes.len());
         let stored = match self.in_memory(table) {
             Some(rows) => rows

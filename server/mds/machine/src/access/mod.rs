@@ -1,7 +1,8 @@
 //! Access control: the cluster's members, the volumes that each may access, and withdrawn rights.
 //!
 //! Invariants: a revoked name stays revoked. The command that takes a volume from a host also
-//! withdraws that host's tickets, but none for another tenant's volumes if this one has a tenant.
+//! withdraws that host's tickets. If the volume belongs to a tenant, only the tickets for that
+//! tenant's volumes are withdrawn.
 
 pub mod accounting;
 pub mod commands;

@@ -33,7 +33,8 @@ pub fn require_paired(tx: &Tx<'_>, peer: PeerId) -> Step<PeerRow> {
     }
 }
 
-/// A peer's keys, without a token that is void.
+/// A peer's keys. An open pairing is left out if its token has expired, or if the admin who opened
+/// it has been revoked.
 pub fn keys_of(tx: &Tx<'_>, peer: PeerId, now_unix_ms: u64) -> Step<PeerKeysRow> {
     let mut keys: PeerKeysRow = tx.get(&peer)?.unwrap_or_default();
     if let Some(next) = &keys.next {

@@ -24,13 +24,14 @@ use ogee_common::qos::VolumeLimits;
 use ogee_proto::access::top_folder;
 use ogee_proto::volume_limits;
 
-/// Open tasks of a tenant whose quota does not say.
+/// The maximum number of open tasks for a tenant whose quota sets none.
 pub(crate) const TASKS_DEFAULT: u64 = 1000;
 
 /// Flattens that one tenant may have running.
 pub(crate) const TENANT_FLATTENS_MAX: usize = FLATTENS_MAX / 4;
-/// Snapshots of one volume, hidden ones included, up to which its tenant may make more. The rest
-/// are for backups. A rollback at the volume's own limit would also bypass the trash.
+/// A tenant may take no more snapshots of a volume that has this many, including hidden ones. The
+/// room up to the volume's hard limit is reserved for backups and for rollbacks, which could not
+/// save the former content in the trash at that limit.
 pub(crate) const TENANT_SNAPSHOTS_MAX: usize = SNAPSHOTS_PER_VOLUME_MAX as usize - 96;
 
 pub(crate) const ONE_FOLDER: TenantUsage =
@@ -58,8 +59,8 @@ pub fn ceiling(tx: &Tx<'_>, tenant: Option<&str>) -> Step<VolumeLimits> {
     Ok(volume_limits(row.and_then(|row| row.quota.ceiling).as_ref()))
 }
 
-/// A volume's tenant, and what it counts there. A deleted volume counts as long as it has a
-/// snapshot that would outlive its time in the trash.
+/// A volume's tenant, and what the volume adds to that tenant's usage. A deleted volume still
+/// counts while it has a snapshot that will not be purged with it.
 pub(crate) fn share(tx: &Tx<'_>, id: VolumeId) -> Step<Option<(String, TenantUsage)>> {
     let Some(row) = tx.get::<VolumeRow>(&id)? else { return Ok(None) };
     let Some(tenant) = of(tx, &row)? else { return Ok(None) };

@@ -34,7 +34,8 @@ pub fn revision(tx: &Tx<'_>) -> Step<u64> {
 
 /// Invalidates all tickets that have been issued to a name so far.
 pub(crate) fn withdraw(tx: &mut Tx<'_>, name: &str, revokes: bool) -> Step<()> {
-    // This command raises the revision.
+    // Use the revision that the metadata has after this command, which is higher than that of every
+    // ticket issued so far.
     let revision = revision(tx)? + 1;
     let revoked = revokes || access::is_revoked(tx, name)?;
     tx.put(&name.to_owned(), &WithdrawalRow { revision, revoked });

@@ -29,7 +29,8 @@ pub fn attach(
     let Applicant { client, description, holder, mut owner, migrations, data_key } =
         applicant.clone();
     encryption::require(tx, id, data_key)?;
-    // For an attach that is reserved for an NVMe export, the MDS has already ordered the fence.
+    // An NVMe gateway that takes up the attach reserved for its export needs no new fence below,
+    // because the MDS ordered one when it reserved that attach.
     let is_reserved = volume.attach_of(holder).is_some_and(AttachRow::is_reserved);
     let shares_epoch = is_reserved && sim::injected(InjectedBug::NvmeSharedEpoch);
     let epoch = AttachEpoch(volume.epoch.0 + u64::from(!shares_epoch));
@@ -69,8 +70,9 @@ pub fn attach(
     Ok(CommandOutcome::Attached(Box::new(Grant { epoch, ..grant })))
 }
 
-/// Checks that a holder which does not have the volume attached may take it, and consumes that
-/// right, such as the record of a migration.
+/// Checks that a holder which does not have the volume attached is entitled to take it. Removes
+/// whatever gave it that right, such as the record of a migration, so that the right is used only
+/// once.
 fn begin_holding(
     volume: &mut VolumeRow,
     &Applicant { holder, migrations, .. }: &Applicant,
@@ -109,7 +111,8 @@ fn begin_holding(
     Err(attached.map_or(CommandRefusal::NotAttached, AttachRow::refusal))
 }
 
-/// Ends the attach or the migration of a holder, if it has one. Its writes may still be in flight.
+/// Ends the attach or the migration of a holder, if it has one. Unlike [`detach`], this does not
+/// assume that the client's writes have finished.
 pub fn release(tx: &mut Tx<'_>, id: VolumeId, holder: u64) -> Step {
     let mut volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
     if let Some(attached) = volume.attach_of(holder) {
@@ -182,9 +185,9 @@ pub fn detach(tx: &mut Tx<'_>, id: VolumeId, epoch: AttachEpoch, unclean: bool) 
     let mut volume: VolumeRow = tx.get(&id)?.ok_or(CommandRefusal::VolumeGone)?;
     // After a metadata recovery, `volume.epoch` is higher than the epoch of the current attach.
     let current = volume.attached.as_ref().map_or(volume.epoch, |a| a.epoch);
-    // Accept the detach of a client that has not yet learnt the epoch that a pool move gave it. The
-    // epoch of an attach that a recovery has forgotten looks the same, but is older than the
-    // volume's boot epoch.
+    // Also accept a client that has not yet learnt the new epoch that a pool move gave its attach.
+    // A stale epoch from before a metadata recovery could pass the same test, so require that the
+    // epoch is not older than the volume's boot epoch.
     if current != epoch && !(current.continues(epoch) && volume.boot <= epoch) {
         return Err(CommandRefusal::Fenced { given: epoch, current: volume.epoch }.into());
     }

@@ -15,7 +15,7 @@ use crate::volumes::namespace::VolumeSelector;
 use crate::volumes::rows::VolumeRow;
 use ogee_common::id::{AttachEpoch, LayerId, VolumeId};
 
-/// The hold that `token` has on the volume in its present state.
+/// Builds a hold for `token` that is tied to the volume's current epoch and attach.
 fn hold_on(volume: &VolumeRow, token: u64) -> Hold {
     Hold { token, epoch: volume.epoch, attached: volume.attached.as_ref().map(|a| a.epoch) }
 }

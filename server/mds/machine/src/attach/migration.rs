@@ -31,7 +31,8 @@ pub fn begin(
     owners::admit(id, &volume, to.owner.as_ref())?;
     volume.migration.take_if(|record| Some(record.holder) == replaces);
     if let (Some(record), None) = (&volume.migration, &volume.attached) {
-        // The guest has just arrived at that destination, whose daemon is about to attach the
+        // The source has already detached, so the guest has just arrived at the destination of the
+        // earlier migration. Have the caller retry, because that host is about to attach the
         // volume.
         return Err(CommandRefusal::MaybeAttached { by: record.description.clone() }.into());
     }

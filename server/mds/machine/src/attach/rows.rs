@@ -21,8 +21,8 @@ pub struct AttachRow {
 }
 
 impl AttachRow {
-    /// Whether the attach reserves the volume for an NVMe export, and no gateway has resumed it
-    /// yet.
+    /// Whether the MDS itself has made this attach to reserve the volume for an NVMe export, and no
+    /// gateway has taken it up yet.
     pub const fn is_reserved(&self) -> bool {
         self.client == 0 && self.holder != 0
     }

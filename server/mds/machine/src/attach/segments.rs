@@ -73,7 +73,8 @@ pub(crate) fn check_pool(tx: &Tx<'_>, copysets: &BTreeSet<CopysetId>, pool: Pool
     Ok(())
 }
 
-/// If the layer was ever sealed, starts to seal a new segment's copysets too. Returns the task.
+/// If the layer has been sealed before, orders the same seal in the copysets of a new segment, so
+/// that they too reject late writes with a snapshot's seq. Returns the id of that task.
 pub fn seal_segment(
     tx: &mut Tx<'_>,
     id: LayerId,

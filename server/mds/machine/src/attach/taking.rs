@@ -32,7 +32,9 @@ pub(crate) fn end_attach(tx: &mut Tx<'_>, row: &mut VolumeRow) -> Step<()> {
         return Ok(());
     }
     row.epoch = AttachEpoch(row.epoch.0 + 1);
-    // The guest may already be at the destination of its migration.
+    // Raising the boot epoch keeps the guest from attaching again. Skip that during a live
+    // migration, because the guest may already be running at the destination and must be able to
+    // attach there.
     if row.migration.is_none() {
         row.boot = row.epoch;
     }
@@ -62,7 +64,8 @@ pub fn take(
     Ok(CommandOutcome::Volume(Box::new(before)))
 }
 
-/// Notes that writes to the layer may still be in flight.
+/// Records that an earlier client's writes to the layer may still arrive, so that the next snapshot
+/// seals the layer before it becomes ready.
 pub fn mark_unclean(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     let mut layer: LayerRow = tx.expect(&id)?;
     layer.unclean = true;

@@ -13,7 +13,9 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MaintenanceCommand {
-    /// Begins it, or sets a new end. `known` were in maintenance during the check.
+    /// Puts a host in maintenance for `seconds` from now, or changes the end of its maintenance.
+    /// `known` lists the hosts that were in maintenance when the leader checked that this is safe.
+    /// The command fails if another host has entered maintenance since.
     Begin {
         host: String,
         seconds: u32,
@@ -22,7 +24,7 @@ pub enum MaintenanceCommand {
     End {
         host: String,
     },
-    /// Ends all whose time is over.
+    /// Ends every maintenance whose time has run out.
     Expire,
     /// Begins the shutdown of all hosts that have a chunkserver.
     BeginShutdown {

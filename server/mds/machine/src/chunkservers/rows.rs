@@ -186,7 +186,7 @@ pub struct MaintenanceRow {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkserverRow {
-    /// From its superblock.
+    /// The disk's uuid, from its superblock.
     pub uuid: [u8; 16],
     /// Its data address, `ip:port`.
     pub addr: String,
@@ -222,7 +222,8 @@ pub struct IdentityRow {
     pub high_water_mark: u64,
 }
 
-/// It is open until its chunkserver reports this id, or a higher one.
+/// The latest order to start or cancel a scrub on one chunkserver. It is pending until the
+/// chunkserver reports this id or a higher one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScrubOrderRow {
     pub id: u64,

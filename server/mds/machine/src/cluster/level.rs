@@ -7,10 +7,10 @@
 //! No release has level 1. It exists so that the upgrade test has a real command to be refused.
 //!
 //! A new cluster starts at the level of its build. An existing one keeps its level until the
-//! operator finalises the upgrade. Invariants: the leader proposes
-//! only commands that the level allows ([`needed`]). At an older level, a command changes the same
-//! rows as in the older build. So both builds can run side by side, and any node can be downgraded.
-//! See `docs/internals/upgrades.md`.
+//! operator finalises the upgrade. Invariants: the leader proposes only commands that the level
+//! allows ([`needed`]). At an older level, a command changes the same rows as in the older build.
+//! So both builds can run side by side, and any node can be downgraded. See
+//! `docs/internals/upgrades.md`.
 
 use crate::Step;
 use crate::cluster::rows::LevelRow;
@@ -113,9 +113,11 @@ pub const fn needed(command: &Command) -> u32 {
         | C::Trash(_)
         | C::OrderScrub { .. }
         | C::PauseRebalance { .. }
-        // The proposer has checked that every node can decode this.
+        // Raising the level is allowed at any level, because the leader has already checked that
+        // every node supports the new one.
         | C::RaiseLevel { .. }
-        // Outdated metadata may also hold an outdated level.
+        // The commands that detect and replace outdated metadata must work at any level, because
+        // the level in that metadata may be outdated too.
         | C::NoteOutdated { .. }
         | C::Recovery(_) => BASE,
         C::LimitRebalance { .. } => 2,

@@ -44,7 +44,8 @@ pub fn roster(tx: &Tx<'_>) -> Result<Roster, RowError> {
 
 fn seed(tx: &mut Tx<'_>, nodes: &[(u32, MdsNodeRow)]) -> Step {
     if roster(tx)?.is_empty() {
-        // Recovered metadata may lack the rows but still has the counter.
+        // Never lower the counter. Recovered metadata may have it without the nodes' rows, and a
+        // node number must not be issued twice.
         let known = tx.last_id(Counter::MdsNode)?;
         let last = nodes.iter().map(|(node, _)| u64::from(*node)).fold(known, u64::max);
         tx.put(&(Counter::MdsNode as u8), &CounterRow { last });
@@ -64,7 +65,7 @@ fn join(tx: &mut Tx<'_>, node: u32, instance: [u8; 16], addr: &str) -> Step {
             return Err(CommandRefusal::MdsNodeRemoved(*number).into());
         }
         Some((number, row)) => (*number, row.clone()),
-        // The number was assigned to another directory while this one was lost.
+        // This node's number now belongs to another data directory, so the node counts as removed.
         None if known.contains_key(&node) => {
             return Err(CommandRefusal::MdsNodeRemoved(node).into());
         }

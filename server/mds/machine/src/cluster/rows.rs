@@ -10,7 +10,7 @@ pub struct MetricsRow(pub bool);
 /// The identity of the cluster, written once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterRow {
-    /// Random.
+    /// The cluster's random id.
     pub cluster: [u8; 16],
     pub created_unix_ms: u64,
 }

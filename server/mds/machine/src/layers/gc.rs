@@ -101,9 +101,9 @@ pub fn order(tx: &mut Tx<'_>, id: LayerId, kind: TaskKind, effect: TaskEffect) -
     create_task(tx, id, kind, effect, &copysets).map(drop)
 }
 
-/// Advances a head's seq past those that a metadata recovery may have forgotten, because a client,
-/// a reader or a backup may still use one of them. Call this before giving out the seq. The caller
-/// must store `layer`.
+/// Advances a head layer's seq past the seqs that the MDS may have issued and then forgotten in a
+/// metadata recovery, because a client, a reader or a backup may still use one of them. Call this
+/// before giving out the layer's seq. The caller must store `layer`.
 pub fn skip_lost_seqs(tx: &mut Tx<'_>, id: LayerId, layer: &mut LayerRow) -> Step<()> {
     let next = layer.salvaged_at;
     if next <= layer.seq {
@@ -117,9 +117,9 @@ pub fn skip_lost_seqs(tx: &mut Tx<'_>, id: LayerId, layer: &mut LayerRow) -> Ste
     order(tx, id, TaskKind::DropVersion { after, seq, next }, TaskEffect::None)
 }
 
-/// Fences a head's client in every copyset. The client may be cut off from the MDS and keep
-/// writing, and acknowledged writes must not be lost with the head. The caller waits for
-/// [`crate::layers::is_fenced`].
+/// Orders every copyset to reject all further writes to a head layer that is being replaced. Its
+/// client may be cut off from the MDS and keep writing, and would otherwise get acknowledgements
+/// for writes that are discarded with the layer. The caller waits for [`crate::layers::is_fenced`].
 pub(crate) fn fence_head(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     order(tx, id, TaskKind::Seal(SEALED_PERMANENTLY), TaskEffect::None)
 }
@@ -155,7 +155,8 @@ pub(crate) fn retire_head(tx: &mut Tx<'_>, id: LayerId) -> Step<()> {
     drop_unused(tx, id, layer)
 }
 
-/// Deletes a layer if it is neither head nor has a snapshot.
+/// Starts to delete a layer and releases its parent, unless the layer is a volume's head, has a
+/// snapshot, or is already being deleted.
 pub(crate) fn drop_unused(tx: &mut Tx<'_>, id: LayerId, mut layer: LayerRow) -> Step<()> {
     if layer.head || layer.snapshots > 0 || layer.dropping {
         return Ok(());
@@ -267,7 +268,8 @@ pub(crate) fn seal_layer(
     Ok(())
 }
 
-/// Writes a snapshot's row. Adds it to the leader's list of unsettled snapshots, or removes it.
+/// Writes a snapshot's row. If the snapshot is unused or awaits confirmation, also marks it as
+/// unsettled, so that the leader deletes or finishes it later. Otherwise clears that mark.
 pub fn put_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow) -> Step<()> {
     if snapshots::is_unused(tx, id, row)? || row.state == SnapshotState::Confirming {
         tx.put(&id, &UnsettledRow);
@@ -328,7 +330,8 @@ pub fn remove_snapshot(tx: &mut Tx<'_>, id: VolumeSnapshotId, row: &SnapshotRow)
     order(tx, row.layer, kind, TaskEffect::None)
 }
 
-/// Creates a task. Without copysets it takes effect immediately, and this returns `None`.
+/// Creates a layer task for `copysets` and returns its id. If there are no copysets, applies
+/// `effect` immediately and returns `None`.
 pub fn create_task(
     tx: &mut Tx<'_>,
     layer: LayerId,

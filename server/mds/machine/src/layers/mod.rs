@@ -122,7 +122,8 @@ pub fn copysets(tx: &Tx<'_>, id: LayerId, layer: &LayerRow) -> Step<BTreeSet<Cop
     let mut found = BTreeSet::new();
     for source in sources(tx, id, layer)? {
         let mut after = None;
-        // A few segments usually cover the pool, however large the volume is.
+        // Start with a small page of rows, because a few segments usually use all copysets of the
+        // pool, however large the volume is.
         let mut rows = 2;
         loop {
             rows = PAGE_ROWS.min(2 * rows);
@@ -159,8 +160,8 @@ fn former_head(tx: &Tx<'_>, id: LayerId) -> Step<Option<LayerRow>> {
     Ok(tx.get::<LayerRow>(&id)?.filter(|layer| !layer.head && !layer.dropping))
 }
 
-/// Whether every [`crate::layers::gc::fence_head`] task of the volume is done. Until then it cannot
-/// be attached.
+/// Whether every [`crate::layers::gc::fence_head`] task of the volume is done. Until then the
+/// previous client may still write, so the volume cannot be attached.
 pub fn is_fenced(tx: &Tx<'_>, volume: VolumeId) -> Step<bool> {
     let fences = |task: &TaskRow| {
         task.kind == TaskKind::Seal(SEALED_PERMANENTLY) && task.effect == TaskEffect::None
@@ -205,7 +206,8 @@ fn has_task_in(
     }
 }
 
-/// The counter of `snapshot` that counts a child layer in `volume`.
+/// The counter in `snapshot` for a child layer that belongs to `volume`: `rollbacks` if that is the
+/// snapshot's own volume, and `clones` otherwise.
 fn children_count(snapshot: &mut SnapshotRow, volume: VolumeId) -> &mut u32 {
     if snapshot.volume == volume { &mut snapshot.rollbacks } else { &mut snapshot.clones }
 }

@@ -7,8 +7,9 @@ use ogee_common::id::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// The permission for one switch of a pool move, and the writer that the volume had when it was
-/// given.
+/// A write hold, which permits one switch of a volume to its layers in another pool. It records the
+/// volume's epoch and attach at the time when the hold began, and is valid only while they are
+/// unchanged. See [`crate::attach::holds`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hold {
     /// A random number that identifies this hold.
@@ -27,26 +28,27 @@ pub struct ParentRef {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayerRow {
-    /// The volume it was made for.
+    /// The volume that owns this layer.
     pub volume: VolumeId,
-    /// Where its segments are allocated.
+    /// The pool in which the layer's segments are allocated.
     pub pool: PoolId,
-    /// The seq that writes carry now.
+    /// The sequence number that new writes to this layer carry. Each snapshot raises it.
     pub seq: VolumeSeq,
     pub parent: Option<ParentRef>,
     /// Number of ancestors at creation.
     pub depth: u32,
     /// Whether it is a volume's head.
     pub head: bool,
-    /// Snapshots on it, hidden ones included.
+    /// The number of snapshots of this layer, including hidden ones.
     pub snapshots: u32,
     /// Segments placed for this layer itself.
     pub segments: u32,
-    /// Segments that its ancestors had placed when it was made.
+    /// The number of segments that the layer's ancestors had placed when it was created.
     pub inherited: u32,
     /// An attach ended without a detach while this was the head: its client may still send writes.
     pub unclean: bool,
-    /// Lower seqs are refused, or are being sealed, in every copyset of the layer; 0: never sealed.
+    /// Every copyset of the layer rejects writes with a seq below this one, or has been ordered to.
+    /// 0 if the layer was never sealed.
     pub min_seq: VolumeSeq,
     /// Number of pending seal tasks for snapshots.
     pub seals: u32,
@@ -54,8 +56,9 @@ pub struct LayerRow {
     pub confirming: u32,
     /// The layer is being deleted. Only the deletion task refers to it.
     pub dropping: bool,
-    /// Its seq at the last salvage that may have changed its snapshots; 0 if there was none.
-    /// A metadata recovery sets it above `seq`: see [`crate::layers::gc::skip_lost_seqs`].
+    /// The layer's seq at the last salvage that may have changed the data of its snapshots, or 0 if
+    /// there was none. Older snapshots must not be the base of an incremental copy. A metadata
+    /// recovery sets this above `seq`: see [`crate::layers::gc::skip_lost_seqs`].
     pub salvaged_at: VolumeSeq,
     /// The volume's head layer from before its first pool move. `None` if this layer did not come
     /// from a pool move.
@@ -101,19 +104,20 @@ pub enum TaskKind {
     DropVersion {
         /// The next older seq that is needed; 0 if none.
         after: VolumeSeq,
-        /// The seq that is not needed any more.
+        /// The newest seq that is merged away, because no snapshot needs it any more.
         seq: VolumeSeq,
         /// The next newer seq that is needed.
         next: VolumeSeq,
     },
     /// Copy into the layer what it reads from its ancestors.
     Flatten {
-        /// The lowest seq of the layer that is still read.
+        /// The lowest seq at which a snapshot or the volume still reads this layer.
         needed: VolumeSeq,
     },
     /// Refuse clients with a lower attach epoch.
     Fence(AttachEpoch),
-    /// Record that the layer has all of its restore or import.
+    /// Record that a restore or an import has written all its data to the layer, so that a later
+    /// salvage can tell unwritten pages from lost ones.
     MarkFilled,
 }
 
@@ -160,8 +164,9 @@ pub struct FlattenRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerAncestryRow(pub Vec<ParentRef>);
 
-/// The position of a snapshot in another pool that a move has copied from the one in the key. The
-/// key is `(layer, that pool, seq)`. Either snapshot may have been deleted since.
+/// Links a snapshot to the copy that a pool move has made of it in another pool. The key is
+/// `(original's layer, copy's pool, original's seq)`, and the value is the copy's layer and seq.
+/// Either snapshot may have been deleted since.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CounterpartRow(pub ParentRef);
 

@@ -49,8 +49,9 @@ pub fn of_copyset(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<(u64, TaskRow)>> 
     of_copyset_with(tx, copyset, &mut UrgentTasks::default())
 }
 
-/// The tasks that guests may wait for. They are looked up once for all copysets of a transaction,
-/// and only if a queue is long.
+/// A cache of the pending seals and fences, which guests may be waiting for. They are looked up
+/// only if a copyset's task queue is too long to scan, and then once for all copysets of a
+/// transaction.
 #[derive(Debug, Default)]
 pub struct UrgentTasks(Option<Vec<(u64, TaskRow)>>);
 
@@ -81,12 +82,14 @@ pub fn of_copyset_with(
     urgent: &mut UrgentTasks,
 ) -> Step<Vec<(u64, TaskRow)>> {
     if tx.has::<SalvageRow>(&copyset)? {
-        // A copyset that is being salvaged must first repeat its earlier tasks.
+        // Send no new tasks to a copyset that is being salvaged. It may have lost the effects of
+        // earlier tasks, and must repeat those first.
         return Ok(vec![]);
     }
     let mut sealed = BTreeSet::new();
     let mut merged = BTreeSet::new();
-    // The youngest layer with a deletion earlier in the queue.
+    // The highest id among the layers whose deletion comes earlier in the queue. Layers with lower
+    // ids may be its ancestors, so their merges and deletions must wait.
     let mut youngest = LayerId(0);
     let mut tasks = vec![];
     let queue = tx.scan::<TaskTodoRow>(&copyset, None, TASKS_PER_COPYSET_MAX)?;

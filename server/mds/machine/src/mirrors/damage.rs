@@ -27,7 +27,8 @@ pub(crate) fn after_salvage(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>) -> 
         Ok(!layers::copysets(tx, id, &layer)?.is_disjoint(copysets)
             || !layers::lost_copysets(tx, id, &layer)?.is_empty())
     };
-    // A recovery may have removed the snapshot a moment ago.
+    // Treat a missing snapshot as damaged. A metadata recovery may have removed it earlier in this
+    // transaction.
     let is_snapshot_hit = |tx: &Tx<'_>, id: VolumeSnapshotId| {
         tx.get::<SnapshotRow>(&id)?.map_or(Ok(true), |row| is_hit(tx, row.layer))
     };

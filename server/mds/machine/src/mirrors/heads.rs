@@ -8,7 +8,8 @@ use crate::volumes::rows::VolumeRow;
 use crate::{Step, layers};
 use ogee_common::id::{LayerId, VolumeId, VolumeSnapshotId};
 
-/// Fences a worker that has the volume, and sets the volume's size.
+/// Ends and fences the attach of any sync worker that still has the secondary, and sets the
+/// volume's size.
 pub(crate) fn take_head(tx: &mut Tx<'_>, id: VolumeId, size_bytes: u64) -> Step<()> {
     let mut volume = VolumeRow { size_bytes, ..tx.expect(&id)? };
     taking::end_attach(tx, &mut volume)?;

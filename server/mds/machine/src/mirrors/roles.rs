@@ -41,8 +41,8 @@ pub enum RoleChange {
     Demote {
         takes: bool,
     },
-    /// `name` is that of the snapshot that keeps the content. With `is_full`, and for a secondary,
-    /// the next sync copies all data.
+    /// Lets the peer's content replace the volume's. The current content is first saved as the
+    /// snapshot `name`. With `is_full`, and always for a secondary, the next sync copies all data.
     Resync {
         name: String,
         is_full: bool,
@@ -148,7 +148,8 @@ fn repair(tx: &mut Tx<'_>, id: VolumeId, row: MirrorRow, name: &str, now_unix_ms
     let consistency = Consistency::Detached;
     let new = NewSnapshot { volume: id, name: Some(name), expected, consistency, now_unix_ms };
     snapshots::commands::create(tx, &new)?;
-    // A sync that has begun as a copy of changes must neither commit nor resume as the full copy.
+    // Discard the head of a running sync. That sync copies only changes, so it must neither commit
+    // nor be resumed as if it were the full copy.
     let head = if row.holder().is_some() { SecondaryHead::Dirty } else { row.head };
     store::put(tx, id, &MirrorRow { head, needs_full_copy: true, ..row })
 }
@@ -158,8 +159,8 @@ pub(super) fn promoted(row: MirrorRow) -> MirrorRow {
         role: MirrorRole::Primary,
         generation: row.generation.saturating_add(1),
         head: SecondaryHead::Clean,
-        // The policies must select a promoted secondary anew. Only a demoted volume that is
-        // promoted again keeps its selection.
+        // A promoted secondary counts as unselected until a policy of this site selects it. Only a
+        // demoted volume that is promoted again keeps its selection.
         is_selected: row.is_selected && !row.is_secondary(),
         may_be_replaced: false,
         needs_full_copy: false,

@@ -12,9 +12,9 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MirrorRole {
     Primary,
-    /// Read-only. Its newest point is its content.
+    /// A former primary that an admin has made read-only. Its newest point has its final content.
     Demoted,
-    /// Read-only. Its newest point is its last whole sync.
+    /// A read-only copy of the peer's volume. Its newest point is the last complete sync.
     Secondary,
 }
 
@@ -94,7 +94,8 @@ pub enum PointHealth {
     Damaged,
 }
 
-/// A snapshot that both sites know by one random number.
+/// A state of a mirrored volume. Each site keeps it as a snapshot, and both know it by the same
+/// random id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MirrorPoint {
     pub id: u64,
@@ -163,11 +164,12 @@ pub struct MirrorRow {
     /// the disk id of that snapshot.
     pub disk: DiskId,
     pub role: MirrorRole,
-    /// Raised by every promotion. Of two demoted sites, the one with the lower number follows.
+    /// Raised by every promotion. If the volume is demoted at both sites, the site with the lower
+    /// generation becomes the secondary.
     pub generation: u64,
     pub group: u64,
     pub terms: MirrorTerms,
-    /// Oldest first.
+    /// The points that this site keeps for the volume, oldest first.
     pub points: Vec<MirrorPoint>,
     pub head: SecondaryHead,
     /// Whether the volume was created here as a secondary.
@@ -329,7 +331,8 @@ pub struct SyncHeader {
     pub peer: PeerId,
     pub group: u64,
     pub point: u64,
-    /// By this site's mirror clock, and by the source's.
+    /// The time of the sync's data: `unix_ms` by this site's mirror clock, and `offer_unix_ms` by
+    /// the source's clock.
     pub unix_ms: u64,
     pub offer_unix_ms: u64,
     /// When this site asked for the sync, as part of a snapshot's name.

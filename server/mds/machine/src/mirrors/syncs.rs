@@ -38,7 +38,8 @@ const DAY_MS: u64 = 86_400_000;
 /// How long to keep the last sync from before a possible data loss, because later syncs may contain
 /// the damage.
 const RETAINED_MS: u64 = 7 * DAY_MS;
-/// Twice the longest interval between syncs.
+/// A longer gap between two syncs is unusual, and may be a jump of the clock. This is twice the
+/// longest sync interval that a policy allows.
 const USUAL_GAP_MS_MAX: u64 = 2 * DAY_MS;
 /// The name suffix of the snapshot that preserves the content of a demoted volume.
 pub const DEMOTED_SUFFIX: &str = "-demoted";
@@ -163,7 +164,8 @@ fn base_for<'s>(
         let snapshot: SnapshotRow = tx.expect(&local)?;
         let layer: LayerRow = tx.expect(&snapshot.layer)?;
         let volume = known.as_ref().map(|(id, _)| tx.expect::<VolumeRow>(id)).transpose()?;
-        // A template that is offered again after a salvage has its old id, but may differ.
+        // Do not build on a local template that a salvage may have changed. The source offers it
+        // under the same id, but the two copies may now differ.
         let fits = volume.is_none_or(|volume| volume.pool == layer.pool)
             && snapshot.seq >= layer.salvaged_at
             && layers::lost_copysets(tx, snapshot.layer, &layer)?.is_empty()
@@ -478,7 +480,8 @@ fn publish(
             };
             points::show(tx, point.snapshot, &name)?;
             keep(tx, *id, &point, source.terms.interval_seconds, now_unix_ms);
-            // The last sync may have writes that the source has lost.
+            // If the source has lost writes, or this sync does not build on the previous one, the
+            // previous sync may hold the only copy of some data. Keep it longer than usual.
             if let Some(last) = row.points.last().filter(|last| last.health == PointHealth::Good)
                 && (source.went_back || source.base != last.id)
             {
@@ -610,7 +613,8 @@ fn follow_name(
         let is_at_home = is_from_peer && !it.is_from_peer && !it.has_ended;
         it.is_secondary() && it.peer == header.peer && !is_at_home
     };
-    // The name of a volume may also have become that of a folder.
+    // A volume may also be in the way because its path is now one of the folders in the wanted
+    // path, so check each of those too.
     let folders = wanted.match_indices('/').map(|(slash, _)| &wanted[..slash]);
     for name in folders.chain([wanted.as_str()]) {
         if let Some((holder, _)) = unless_refused(namespace::volume(tx, name))?
@@ -626,11 +630,11 @@ fn follow_name(
     Ok(Some(format!("the name {wanted} is not free here")))
 }
 
-/// Frees a secondary's path permanently. The spare suffix would not do, because a failback drops
-/// it.
+/// Renames a secondary permanently, to free its path for another volume. It does not use
+/// [`spare_suffix`], because a failback removes that suffix and the names would collide again.
 fn move_aside(tx: &mut Tx<'_>, id: VolumeId, path: &str) -> Step<()> {
     if !try_rename(tx, id, &format!("{path}.old-{}", id.0))? {
-        // The name has no room for a suffix.
+        // The path could not take a suffix, so use a short generated name in the same folder.
         let folder = path.trim_end_matches(|letter| letter != '/');
         try_rename(tx, id, &format!("{folder}old-{}", id.0))?;
     }

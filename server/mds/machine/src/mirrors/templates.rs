@@ -175,7 +175,8 @@ pub(super) fn reunite(tx: &mut Tx<'_>, peer: PeerId, template: &SourceTemplate) 
     if let Some(name) = &template.name {
         points::show(tx, id, name)?;
     }
-    // Otherwise the volume would be shown as a clone of itself.
+    // Make the oldest of the volume's own layers its first layer. Otherwise the template that it
+    // has just received would be shown as its clone parent.
     let mut volume: VolumeRow = tx.expect(&home)?;
     while let Some(ParentRef { layer, .. }) =
         tx.get::<LayerRow>(&volume.first_layer)?.and_then(|first| first.parent)

@@ -25,7 +25,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub enum NvmeCommand {
     Create(NewNvmeExport, NvmeChange),
     Change(NvmeExportId, NvmeChange),
-    /// Returns the volume as it was, unless the export is of a snapshot.
+    /// Deletes an export. If that ends the volume's attach, the outcome is the volume's previous
+    /// state.
     Delete(NvmeExportId),
     /// Gives exports new owners. Appointments for an export that has changed since are skipped.
     Appoint(Vec<Appointment>),
@@ -251,8 +252,8 @@ pub(crate) fn change(
 pub(crate) fn delete(tx: &mut Tx<'_>, id: NvmeExportId) -> Step {
     let row = nvme::find(tx, id)?;
     nvme::remove(tx, id, &row)?;
-    // Do not end the attach of an unclaimed export, because its client may be a VM. If it is a
-    // gateway, it detaches by itself.
+    // After a metadata recovery, the attached client of an unclaimed export may be a VM instead of
+    // a gateway, so do not fence it. A gateway detaches by itself when its export is gone.
     if row.snapshot.is_some() || row.is_unclaimed {
         return Ok(CommandOutcome::Done);
     }

@@ -17,8 +17,8 @@ pub(crate) fn begin_holding(
     owner: Option<NvmeOwner>,
 ) -> Step<()> {
     row.owner = owner;
-    // Nothing is left to drain, because the new owner gets the current list of hosts together with
-    // its ownership.
+    // No removed host is left to wait for, because the new owner gets the current list of hosts
+    // together with its ownership.
     row.drain_revision = 0;
     let mut volume: VolumeRow = tx.expect(&row.volume)?;
     if volume.attached.is_none() || !sim::injected(InjectedBug::NvmeSharedEpoch) {

@@ -117,7 +117,7 @@ pub struct NvmeHost {
 pub struct NvmeOwner {
     pub gateway: NvmeGatewayId,
     pub incarnation: u64,
-    /// Random.
+    /// The random holder id with which the owner attaches the volume.
     pub holder: u64,
 }
 
@@ -134,7 +134,7 @@ pub struct NvmeGatewayRow {
     pub incarnation: u64,
     /// That process's id in attaches and keep-alives.
     pub client: u64,
-    /// From its certificate.
+    /// The identity in the gateway's certificate.
     pub principal: Option<Principal>,
 }
 

@@ -25,7 +25,8 @@ pub enum FailoverStep {
     End,
 }
 
-/// Has no effect unless the copyset still has `conf_epoch`.
+/// One step of a copyset's failover. It has no effect unless the copyset still has the `conf_epoch`
+/// on which the step was planned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailoverChange {
     pub copyset: CopysetId,

@@ -117,7 +117,8 @@ pub fn start(
     for stays in row.replicas.iter().filter(|r| Some(r.replica) != removed) {
         together |= tx.expect::<ChunkserverRow>(&stays.chunkserver)?.zone == target.zone;
     }
-    // Rebuilding a replica in place is allowed, even if its disk has come to share a zone.
+    // Skip the zone check for a replica that is rebuilt on its own chunkserver, even if that
+    // chunkserver now shares a zone with another replica.
     together &= row.replicas.iter().all(|r| r.chunkserver != to);
     let hosts_already =
         row.replicas.iter().any(|r| r.chunkserver == to && Some(r.replica) != removed);
@@ -174,14 +175,16 @@ pub fn cancel(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step {
 
 /// Retires the old replica once the group has its new membership. A no-op if the move has ended.
 pub fn finish(tx: &mut Tx<'_>, copyset: CopysetId, added: ReplicaId) -> Step {
-    // The replica is a member, so it exists.
+    // The Raft group has committed the new replica as a member, so it exists even if its
+    // chunkserver has not reported it yet.
     created(tx, copyset, added)?;
     let Some(ended) = of(tx, copyset, added)? else { return Ok(CommandOutcome::Done) };
     adopt(tx, copyset, &ended)
 }
 
-/// Retires the replica that the group has removed. That may be one that the move named earlier. A
-/// no-op if the move has ended.
+/// Ends a removal and retires the replica that the Raft group has actually removed. That need not
+/// be the replica that the move names now, because the planner may have changed its choice. Does
+/// nothing if the move has ended.
 pub(crate) fn finish_removal(
     tx: &mut Tx<'_>,
     copyset: CopysetId,
@@ -206,8 +209,8 @@ fn adopt(tx: &mut Tx<'_>, copyset: CopysetId, ended: &MoveRow) -> Step {
             tx.delete::<HostedRow>(&(gone.chunkserver, copyset));
         }
         fallbacks::retire(tx, copyset, *gone);
-        // Drop a failover that names the removed replica. The group had already begun to remove it,
-        // so it could not use the term that it was granted.
+        // Delete the failover record if it names the removed replica as the only voter. The Raft
+        // group had already begun to remove that replica, so it cannot have used its grant.
         if placement::sole(tx, copyset)? == Some(gone.replica) {
             tx.delete::<FailoverRow>(&copyset);
         }

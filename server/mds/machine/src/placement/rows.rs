@@ -49,7 +49,8 @@ pub struct ReplicaRow {
     /// Its id, never reused.
     pub replica: ReplicaId,
     pub chunkserver: ChunkserverId,
-    /// Whether its chunkserver has reported it. After that it is never created empty again (INV).
+    /// Whether the replica's chunkserver has reported that it exists. From then on it must never be
+    /// created empty again, because it would have forgotten its Raft votes and log (INV).
     pub created: bool,
 }
 

@@ -139,9 +139,9 @@ fn lose(tx: &mut Tx<'_>, copyset: CopysetId, row: &CopysetRow) -> Step<()> {
     Ok(())
 }
 
-/// Records that these copysets may have lost writes, and ends the attaches that use them. The
-/// backup of an existing snapshot may contain writes that the snapshot has now lost, so no later
-/// incremental backup may use such a snapshot as its base.
+/// Records that these copysets may have lost writes, and ends the attaches that use them. An
+/// existing snapshot may now lack writes that its backup contains, so it is marked as unfit to be
+/// the base of an incremental backup.
 fn go_back(tx: &mut Tx<'_>, copysets: &BTreeSet<CopysetId>, now_unix_ms: u64) -> Step<()> {
     for (id, layer) in tx.all::<LayerRow>()? {
         if !layer.dropping && !layers::copysets(tx, id, &layer)?.is_disjoint(copysets) {

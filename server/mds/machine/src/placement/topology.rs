@@ -39,7 +39,8 @@ pub fn register(
     }
     let known: Option<ChunkserverUuidRow> = tx.get(&new.uuid)?;
     let id = match known {
-        // Id 0: the disk was registered and crashed before it wrote its superblock.
+        // A known disk may still send id 0, if its chunkserver crashed after registering and before
+        // it wrote the id to its superblock.
         Some(ChunkserverUuidRow(id)) if new.id == id || new.id.0 == 0 => id,
         None if new.id.0 == 0 => ChunkserverId(tx.next_id32(Counter::Chunkserver)?),
         _ => return Err(CommandRefusal::WrongIdentity(new.id).into()),
@@ -125,11 +126,11 @@ pub fn hosted(tx: &Tx<'_>, id: ChunkserverId) -> Step<Vec<(CopysetId, CopysetRow
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
-    /// From its superblock.
+    /// The disk's uuid, from its superblock.
     pub uuid: [u8; 16],
-    /// From its superblock; 0 on a new disk.
+    /// The chunkserver id in the disk's superblock, or 0 on a new disk.
     pub id: ChunkserverId,
-    /// From its superblock; `None` on a new disk.
+    /// The cluster id in the disk's superblock, or `None` on a new disk.
     pub cluster: Option<[u8; 16]>,
     /// Data address.
     pub addr: String,

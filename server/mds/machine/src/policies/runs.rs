@@ -184,7 +184,7 @@ impl Runs<'_, '_> {
         if let Some(text) = &new.failure {
             self.progress.fail(number, text.clone());
         }
-        // An earlier prune may have failed.
+        // Check the retention rules at each run, so that a prune that has failed is retried.
         self.prune_if_lowered()
     }
 

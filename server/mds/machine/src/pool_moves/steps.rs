@@ -92,7 +92,8 @@ pub(super) fn advance(tx: &mut Tx<'_>, report: &Advance, now_unix_ms: u64) -> St
 /// move creates one task for each lazily restored layer, and fails if that task ends without
 /// hydrating the layer.
 fn hydrate_source(tx: &mut Tx<'_>, row: &PoolMoveRow, now_unix_ms: u64) -> Step<()> {
-    // A new head gets a snapshot before it is copied.
+    // Check only snapshots. A head layer that the move has not seen yet is always copied through a
+    // snapshot first.
     let Some(copying) = row.copying else { return Ok(()) };
     let snapshot: SnapshotRow = tx.expect(&copying)?;
     let Some((layer, backup)) = volumes::backup_below(tx, snapshot.layer)? else { return Ok(()) };
@@ -181,7 +182,8 @@ fn finish_template(
             let copy = snapshot_target(tx, row.target, now_unix_ms)?;
             Some(templates::publish(tx, &original, copy)?)
         }
-        // A flatten has released it.
+        // The template has been deleted, because a flatten has removed the volume's dependency on
+        // it.
         None => None,
     };
     row.template = None;
@@ -200,7 +202,8 @@ fn replace_head(tx: &mut Tx<'_>, target: VolumeId, parent: Option<&SnapshotRow>)
         }
         None => empty_head(tx, target)?,
     };
-    // Users are shown the parent of a volume's first layer.
+    // While the target has no snapshots, make the new head its first layer, because users are shown
+    // the first layer's parent as the volume's clone source.
     if !tx.has_under::<SnapshotNameRow>(&target)? {
         let row: VolumeRow = tx.expect(&target)?;
         tx.put(&target, &VolumeRow { first_layer: row.layer, ..row });

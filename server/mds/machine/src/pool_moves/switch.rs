@@ -57,11 +57,13 @@ pub(super) fn finish(tx: &mut Tx<'_>, report: &Finish, now_unix_ms: u64) -> Step
     let is_meant_to_be_flat =
         layers::cloned_from(tx, volume.layer)?.is_none() || flatten::progress(tx, id)?.total > 0;
     let new_head = tx.expect::<VolumeRow>(&row.target)?.layer;
-    // The volume keeps its old head until the exchange.
+    // `holds::switch` installs the new head and returns the old one. Put the old head back, because
+    // `exchange` swaps the heads of the volume and the target itself.
     volume.layer = holds::switch(tx, &mut volume, report.token, new_head, WORKER_EPOCH_MAX)?;
     tx.put(&id, &volume);
     exchange(tx, id, &row)?;
-    // The user may have flattened the volume after its target had become a clone.
+    // The user may have flattened the volume during the move, after the target was created as a
+    // clone. Flatten the new layers too, or the move would undo that.
     if is_meant_to_be_flat && layers::cloned_from(tx, new_head)?.is_some() {
         match flatten::volume(tx, &id_text(id.0), false, now_unix_ms) {
             // If too many flattens are running, the volume stays a clone. `ogee volume show`

@@ -89,7 +89,8 @@ fn nearest_counterpart(
             if seq <= ancestor.seq
                 && let Some(found) = intact_snapshot_at(tx, at)?
                 && found.size_bytes <= snapshot.size_bytes
-                // The template's own counterpart would be one layer deeper.
+                // If this is the counterpart of an ancestor, the template's own counterpart will be
+                // created on top of it, so allow for one more layer.
                 && layers::depth(tx, &tx.expect(&at.layer)?)? + u32::from(of != own) <= DEPTH_MAX
             {
                 return Ok(Some((of, found)));
@@ -151,7 +152,8 @@ pub(super) fn publish(
         layer: head,
         first_layer: snapshot.layer,
         created_unix_ms: template.created_unix_ms,
-        // Mirror policies may exclude a template by its labels.
+        // Keep the template's labels, so that mirror policies which exclude it by a label exclude
+        // its counterpart too.
         labels: template.labels.clone(),
         attached: None,
         ..target
@@ -176,8 +178,8 @@ fn last_path(tx: &Tx<'_>, volume: &VolumeRow) -> Step<String> {
     if volume.is_deleted() { Ok(volume.name.clone()) } else { namespace::path_of(tx, volume) }
 }
 
-/// Names a template for people, even if it is deleted or is a counterpart. This is no selector,
-/// because another volume may have the name by now.
+/// The name of a template for messages, even if it is deleted or is a counterpart. Do not look a
+/// volume up by this name, because another volume may have taken it.
 pub fn last_name(tx: &Tx<'_>, template: VolumeSnapshotId) -> Step<String> {
     let SnapshotRow { volume, name, hidden, .. } = tx.expect(&template)?;
     let path = last_path(tx, &tx.expect(&volume)?)?;

@@ -1,7 +1,7 @@
 //! Replaces the metadata with recovered rows: the last step of `ogee admin mds recover`.
 //!
-//! The leader builds the new rows. They do not fit into one command, so it
-//! stages them page by page, and a final command installs them atomically on every node.
+//! The leader builds the new rows. The rows do not fit into one command, so it stages them page by
+//! page, and a final command installs them atomically on every node.
 //!
 //! Invariants: nothing changes before [`RecoveryCommand::Install`], so an interrupted recovery can
 //! start over. Counters only grow, so ids are never reused. The new revision and lead are higher
@@ -94,8 +94,8 @@ pub fn run(tx: &mut Tx<'_>, command: &RecoveryCommand) -> Step {
             adopt(tx, &first);
             tx.clear_table(StagedRow::TABLE)?;
         }
-        // The recovery is already recorded. This metadata may have adopted it as its own since the
-        // leader proposed the command.
+        // Keep an existing record. Since the leader proposed this command, the recovery may have
+        // been recorded as part of this metadata's own history, and must not become a rival's.
         RecoveryCommand::NoteRival { id, .. } if tx.has::<RecoveryRow>(id)? => {}
         RecoveryCommand::NoteRival { id, tag } => {
             tx.put(id, &RecoveryRow::Rival);

@@ -44,7 +44,8 @@ pub(super) fn layers(rows: &Rows<'_>) -> Checked {
             let pool = rows.get::<VolumeRow>(&layer.volume, id)?.pool;
             require!(pool == layer.pool, "{id:?} is outside {pool:?} of its volume");
         } else {
-            // A metadata recovery deletes no data, and marks its layers in this way.
+            // An unused layer may remain only after a metadata recovery, which deletes no data. A
+            // recovery leaves `salvaged_at` above the layer's seq.
             require!(layer.salvaged_at > layer.seq, "{id:?} is unused, but nothing deletes it");
         }
     }

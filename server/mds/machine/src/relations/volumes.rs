@@ -24,7 +24,8 @@ use std::collections::BTreeSet;
 pub(super) fn names(rows: &Rows<'_>) -> Checked {
     let mut entries = vec![];
     for (id, row) in rows.all::<DirectoryRow>()?.iter().filter(|(id, _)| **id != DELETED) {
-        // Folders never move, so this rules out cycles.
+        // A folder is created after its parent and never moves, so requiring a lower id for the
+        // parent rules out cycles.
         require!(row.parent < *id, "{id:?} is older than its parent");
         entries.push(((row.parent, row.name.clone()), EntryRow::Directory(*id)));
     }
@@ -102,7 +103,8 @@ pub(super) fn ancestry(rows: &Rows<'_>) -> Checked {
     let mut rollbacks = vec![];
     for (id, layer) in rows.all::<LayerRow>()? {
         let Some(parent) = layer.parent else { continue };
-        // The order of deletions in `tasks` relies on this.
+        // `layers::tasks` compares layer ids to delete a child before its parent, so a parent must
+        // have the lower id.
         require!(parent.layer < *id, "{id:?} is older than its parent");
         let pool = rows.get::<LayerRow>(&parent.layer, id)?.pool;
         require!(pool == layer.pool, "{id:?} has a parent in {pool:?}");

@@ -34,7 +34,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceTaskHolder {
     pub task: ServiceTaskId,
-    /// The instance, never 0.
+    /// The id of the daemon instance, which is never 0.
     pub owner: u64,
     /// The fence that it got when it took the task.
     pub fence: u64,

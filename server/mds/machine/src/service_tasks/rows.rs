@@ -148,6 +148,6 @@ pub struct TaskTenantRow(pub String);
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TenantTasksRow {
     pub open: u64,
-    /// Oldest first.
+    /// The tenant's ended tasks that are still kept, oldest first.
     pub ended: VecDeque<ServiceTaskId>,
 }

@@ -84,7 +84,8 @@ pub(crate) fn leave_head(tx: &mut Tx<'_>, old: LayerId, has_writer: bool) -> Ste
         gc::fence_head(tx, old)?;
     }
     gc::retire_head(tx, old)?;
-    // A writer's fence already refuses the readers.
+    // With a writer, the fence on the old head also rejects its readers, so they need no order of
+    // their own.
     if !has_writer {
         gc::refuse_readers(tx, old)?;
     }

@@ -12,10 +12,9 @@
 //! `m`**: new segments are sealed before a writer sees them (`attach::allocate`). No segment is
 //! placed while a snapshot awaits confirmation, because its data could belong to either side.
 //!
-//! **Deletion.** A snapshot that has children, from clones or from
-//! rollbacks, is hidden and deleted with the last of them. Otherwise its versions merge into the
-//! next needed seq: the next snapshot's or the layer's own. In a former head, data after the last
-//! snapshot is freed.
+//! **Deletion.** A snapshot that has child layers, from clones or from rollbacks, is hidden and
+//! deleted with the last of them. Otherwise its versions merge into the next needed seq: the next
+//! snapshot's or the layer's own. In a former head, data after the last snapshot is freed.
 
 pub mod clones;
 pub mod commands;

@@ -15,7 +15,8 @@ pub enum Consistency {
     Quiesced,
     /// No client was attached.
     Detached,
-    /// Older writes are refused by every copyset.
+    /// The client could not be quiesced. The snapshot is exact because every copyset is sealed
+    /// against writes with its seq.
     Bypassed,
 }
 
@@ -32,7 +33,7 @@ pub enum Consistency {
 pub enum SnapshotState {
     /// Committed, but the leader has not yet confirmed the quiesce or the group.
     Confirming,
-    /// This seal task must be done first.
+    /// The snapshot becomes ready when the seal task with this id is done.
     Sealing(u64),
     /// Immutable.
     Ready,

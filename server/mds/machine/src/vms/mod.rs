@@ -21,7 +21,8 @@ use serde::{Deserialize, Serialize};
 /// Add new variants at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum VmCommand {
-    /// Switching the restart on again keeps the placement, and forgets the attempts.
+    /// Turns the automatic restart of a VM on or off. Turning it on again keeps the VM's recorded
+    /// host and clears its count of restart attempts.
     SetRestart { volume: VolumeId, is_on: bool },
     /// Does nothing unless the row is still `old`, so that two hosts never get the same attempt.
     Update { volume: VolumeId, old: Box<VmRestartRow>, new: Box<VmRestartRow> },

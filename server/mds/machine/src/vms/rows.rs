@@ -19,7 +19,8 @@ pub struct VmRestartRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VmPlacement {
     pub host: String,
-    /// The host's boot id. A VM that disappears within one boot was shut down on purpose.
+    /// The host's boot id. If a VM disappears while this id is unchanged, the host has not crashed,
+    /// so the VM was shut down on purpose.
     pub boot: String,
     pub phase: VmPhase,
     /// The volumes that the guest had attached for writing when it last ran.
@@ -40,7 +41,7 @@ pub enum VmPhase {
     Running,
     /// The host has been told to start it.
     Starting {
-        /// Random, and not 0.
+        /// The random, nonzero id of this attempt to start the VM.
         attempt: u64,
     },
     /// The host is known not to run it any more, although nobody has shut it down.

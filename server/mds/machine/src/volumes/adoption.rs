@@ -49,8 +49,9 @@ pub fn check(tx: &Tx<'_>, id: VolumeId, disk: DiskId) -> Step<bool> {
         return refuse(format!("{path} has it; see --replace in: ogee backup restore --help"));
     }
     attach::refuse_during_migration(&volume)?;
-    // Allow an attach that a metadata recovery has found (holder 0). The recovery may have lost the
-    // adoption, and that client is then the guest that has booted since.
+    // Refuse an attached volume, unless a metadata recovery has reconstructed the attach (holder
+    // 0). The recovery may have lost an earlier adoption of this id, and the attached client is
+    // then the guest that was started after that adoption.
     match volume.attached.filter(|attached| attached.holder != 0) {
         Some(attached) => Err(attached.refusal().into()),
         None => Ok(false),
@@ -64,9 +65,10 @@ pub fn adopt(tx: &mut Tx<'_>, id: VolumeId, disk: DiskId, now_unix_ms: u64) -> S
     if !check(tx, id, disk)? {
         give(tx, id, None, disk)?;
         if row.attached.is_none() {
-            // The original volume's epochs are unknown, and a saved guest may hold any of them. Use
-            // the time in milliseconds, which is higher than all of them: they began at 0 or at the
-            // time of an earlier adoption, and rose more slowly than the clock.
+            // Raise the epoch above all epochs of the original volume, so that no saved guest of
+            // the original can resume on this copy. Those epochs are unknown, but the time in
+            // milliseconds exceeds them: they began at 0 or at the time of an earlier adoption, and
+            // rose more slowly than the clock.
             row.epoch = row.epoch.max(AttachEpoch(now_unix_ms));
             row.outdate_guests();
             tx.put(&id, &row);

@@ -76,11 +76,13 @@ pub fn create(
     info::volume_now(tx, id)
 }
 
-/// Puts a backup below a layer that this transaction has created, which makes the layer lazy.
-/// Beyond the end of the backup, the layer reads its ancestors without their backups.
+/// Makes a layer that this transaction has created read its missing pages from `backup`, and places
+/// the segments that the backup covers. Beyond the end of the backup, the layer reads its ancestors
+/// without their backups.
 ///
 /// # Errors
-/// `InvalidArgument` for a copyset outside the pool; `Unavailable` unless each placement has 64.
+/// `InvalidArgument` for a copyset outside the pool; `Unavailable` unless each placement lists 64
+/// copysets, one for each chunk of a segment.
 pub fn put_below(
     tx: &mut Tx<'_>,
     id: LayerId,

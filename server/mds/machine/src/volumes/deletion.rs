@@ -70,8 +70,8 @@ pub(crate) fn put_deleted(tx: &mut Tx<'_>, id: VolumeId, row: VolumeRow, name: S
     tx.put(&id, &VolumeRow { directory: DELETED, name, ..row });
 }
 
-/// Frees all data of a deleted volume that no snapshot or clone needs. Its snapshots that entered
-/// the trash before `order` are purged with it.
+/// Frees all data of a deleted volume that no snapshot or clone needs. The volume's snapshots in
+/// the trash are purged with it if their `Retention::order` is below `order`.
 pub fn purge(tx: &mut Tx<'_>, id: VolumeId, order: u64) -> Step<()> {
     mirrors::ending::before_purge(tx, id)?;
     delete_policy_snapshots(tx, id)?;
@@ -83,7 +83,9 @@ pub fn purge(tx: &mut Tx<'_>, id: VolumeId, order: u64) -> Step<()> {
     }
     let head = tx.expect::<VolumeRow>(&id)?.layer;
     gc::retire_head(tx, head)?;
-    // These two do nothing unless snapshots keep the layer.
+    // If snapshots keep the old head layer alive, reject its live readers and free the data that
+    // was written after its last snapshot. Otherwise the whole layer is already being deleted, and
+    // these calls do nothing.
     gc::refuse_readers(tx, head)?;
     gc::free_unread(tx, head)?;
     if !tx.has_under::<SnapshotNameRow>(&id)? {

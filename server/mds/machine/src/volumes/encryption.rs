@@ -76,7 +76,8 @@ pub(crate) fn rekey(tx: &mut Tx<'_>, id: VolumeId, key: &WrappedKey, keep_ms: Op
     info::volume_now(tx, id)
 }
 
-/// Keeps the newest former wrapping for as long as any sync that the volume has now.
+/// Keeps the volume's newest former wrapped key until all mirror syncs that the volume has now have
+/// expired. If the new key is wrongly wrapped, those syncs can be read only with the former one.
 pub(crate) fn keep_for_syncs(tx: &mut Tx<'_>, id: VolumeId) -> Step<()> {
     let FormerKeysRow(mut former) = tx.get(&id)?.unwrap_or_default();
     if let Some(newest) = former.last_mut() {
@@ -93,12 +94,14 @@ fn put_former(tx: &mut Tx<'_>, id: VolumeId, former: Vec<FormerKey>) -> Step<()>
     Ok(())
 }
 
-/// Whether a former wrapping waits for the trash clock.
+/// Whether any volume has a former wrapped key. The trash clock must keep ticking while one does,
+/// because these keys expire by that clock.
 pub fn has_former_keys(tx: &Tx<'_>) -> Step<bool> {
     Ok(tx.has_under::<FormerKeysRow>(&())?)
 }
 
-/// Forgets former wrappings whose time is over.
+/// Deletes the former wrapped keys whose retention has expired and that no retained mirror sync
+/// needs.
 pub(crate) fn expire(tx: &mut Tx<'_>) -> Step<()> {
     let now_ms = volumes::trash_clock_ms(tx)?;
     let mut changed = 0;

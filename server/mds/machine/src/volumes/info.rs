@@ -150,7 +150,8 @@ pub fn snapshots(tx: &Tx<'_>, path: &str) -> Step<Vec<SnapshotInfo>> {
     visible(tx, &rows)
 }
 
-/// Omits hidden snapshots, and unconfirmed groups, which may yet be dropped.
+/// Describes the snapshots that users may see. Omits hidden snapshots, and the members of
+/// unconfirmed group snapshots, which may still be dropped.
 pub fn visible(tx: &Tx<'_>, rows: &[(VolumeSnapshotId, SnapshotRow)]) -> Step<Vec<SnapshotInfo>> {
     let mut list = vec![];
     for (id, row) in rows.iter().filter(|(_, row)| !row.hidden) {

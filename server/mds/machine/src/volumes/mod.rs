@@ -21,7 +21,8 @@ use crate::tx::Tx;
 use crate::volumes::rows::{BackupRow, DeletedVolumeRow, TrashClockRow};
 use ogee_common::id::{LayerId, VolumeId};
 
-/// The nearest lazy layer, which may be `layer` itself, and its backup. `None` if `layer` is gone.
+/// The nearest layer that still reads from a backup, among `layer` and its ancestors, together with
+/// that backup. `None` if there is no such layer, or if `layer` no longer exists.
 pub fn backup_below(tx: &Tx<'_>, layer: LayerId) -> Step<Option<(LayerId, BackupRow)>> {
     match tx.get(&layer)? {
         Some(backup) => Ok(Some((layer, backup))),

@@ -1,4 +1,4 @@
-//! Folders and names: looking up, creating, renaming and growing volumes.
+//! Looks up folders and volumes by their paths or ids.
 //!
 //! Invariants: a name in a folder refers to one folder or one volume; a volume's row stores its
 //! folder and name, so its id leads to its path; only empty folders are removed. The service has

@@ -12,8 +12,8 @@ use crate::{Step, attach};
 use ogee_common::id::VolumeId;
 use ogee_common::owner::Owner;
 
-/// Fails with `InUse` if the volume has an owner other than `wanted`. A tool passes `None`, and is
-/// always admitted.
+/// Fails with `InUse` if the volume belongs to a VM or claim other than `wanted`. A client that
+/// acts for no owner, such as a command-line tool, passes `None` and is always admitted.
 pub fn admit(
     id: VolumeId,
     volume: &VolumeRow,
@@ -27,8 +27,9 @@ pub fn admit(
     }
 }
 
-/// Gives a volume another owner, or none. Fails with `NotFound`, or with `Attached` while it is in
-/// use. With `only_if_free`, it fails like [`admit`].
+/// Gives a volume another owner, or none. Fails with `NotFound`, or with `Attached` while the
+/// volume is attached or migrating. With `only_if_free`, also fails with `InUse` if `to` would
+/// replace a different owner.
 pub fn hand_over(tx: &mut Tx<'_>, path: &str, to: Option<&Owner>, only_if_free: bool) -> Step {
     let (id, mut volume) = namespace::volume(tx, path)?;
     if only_if_free {

@@ -163,7 +163,8 @@ pub(crate) fn replace(tx: &mut Tx<'_>, wanted: &Replacement, now_unix_ms: u64) -
     let old = std::mem::replace(&mut volume.layer, source.layer);
     gc::change_volume(tx, source.layer, id)?;
     volume.size_bytes = wanted.size_bytes;
-    // Copysets know the source's epochs for this layer, and would refuse lower ones.
+    // Continue from the higher of the two epochs. The copysets have fenced the new head layer with
+    // the staging volume's epochs, and would reject a client with a lower one.
     volume.epoch = volume.epoch.max(source.epoch);
     volume.outdate_guests();
     tx.put(&id, &volume);

@@ -70,22 +70,25 @@ pub struct VolumeRow {
     pub labels: Labels,
     /// Snapshots with a visible name.
     pub snapshots: u32,
-    /// The last attach epoch given out; raised, never lowered.
+    /// The last attach epoch that was issued for this volume. It never decreases.
     pub epoch: AttachEpoch,
-    /// The epoch since which only one guest has written. Resumes and migrations keep it.
+    /// The boot epoch: the attach epoch since which only one guest has written to the volume. It
+    /// does not change when that guest resumes its attach or migrates.
     pub boot: AttachEpoch,
-    /// How often that guest had migrated at its last attach. A copy of the guest with a lower count
-    /// is stale.
+    /// How many live migrations the current guest had completed at its last attach. A copy of the
+    /// guest with a lower count was left behind by a migration, and must not get the volume.
     pub migrations: u64,
     /// The current attach for writing.
     pub attached: Option<AttachRow>,
-    /// A VM or a claim. A mapping is only in `attached`.
+    /// The VM or Kubernetes claim that the volume belongs to, even while it is detached. A mapping
+    /// to a block device owns a volume only while attached, so it is recorded only in `attached`.
     pub owner: Option<Owner>,
     pub migration: Option<MigrationRow>,
 }
 
 impl VolumeRow {
-    /// The boot epoch of an attach that a recovery has found.
+    /// The value of `boot` when a metadata recovery has reconstructed the attach and cannot tell
+    /// when its guest started.
     pub const UNKNOWN_BOOT: AttachEpoch = AttachEpoch(u64::MAX);
 
     pub fn attach_of(&self, holder: u64) -> Option<&AttachRow> {

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!              Trash*                       Purge* by hand, Evict by itself
-//!   (seen) ──────────────> in the trash ──────────────────────────────────────> deleted as ever
+//!   (seen) ──────────────> in the trash ──────────────────────────────────────> deleted permanently
 //!      ^                        │
 //!      └────── Recover* ────────┘
 //! ```
@@ -153,8 +153,9 @@ impl Retention {
     }
 }
 
-/// Starts a retention for the volume at `path`. The volume's own setting overrides the command's,
-/// because the path may have named another volume when the command was proposed.
+/// Computes the retention for an item of the volume at `path` that enters the trash now. The
+/// volume's own trash time overrides `keep_ms`, because the leader may have looked that value up
+/// while the path still named another volume.
 fn time_in_trash(tx: &mut Tx<'_>, path: &str, now_unix_ms: u64, keep_ms: u64) -> Step<Retention> {
     // Ignore a bad path here, because the command itself reports it.
     let hours = match unless_refused(namespace::volume_even_if_deleted(tx, path))? {
@@ -197,8 +198,9 @@ fn trash_snapshot(tx: &mut Tx<'_>, (path, name): (&str, &str), retention: Retent
     Ok(CommandOutcome::Done)
 }
 
-/// Snapshots the head into the trash before a rollback, and returns the name that it has there.
-/// Skipped at the snapshot limit, so the rollback still works.
+/// Before a rollback, saves the volume's current content as a snapshot in the trash, and returns
+/// that snapshot's name. If the volume has reached its snapshot limit, saves nothing and returns
+/// `None`, so that the rollback still works.
 pub(crate) fn keep_head(
     tx: &mut Tx<'_>,
     path: &str,
@@ -213,7 +215,8 @@ pub(crate) fn keep_head(
     }
     let retention = time_in_trash(tx, path, now_unix_ms, keep_ms)?;
     let expected = attach::expected(tx, &row)?;
-    // An attached client may keep writing until every copyset refuses it.
+    // An attached client has not been quiesced and may keep writing, so the snapshot becomes ready
+    // only after the layer is sealed in every copyset.
     let consistency =
         if expected.attached.is_some() { Consistency::Bypassed } else { Consistency::Detached };
     let made = snapshots::commands::create(
