@@ -172,7 +172,8 @@ impl Announcer {
         self.waited = if self.has_news() { self.waited + elapsed } else { Duration::ZERO };
         if self.min_severity <= Severity::AtRisk {
             self.failed_backups.clone_from(failed_backups);
-            // A recovery of the metadata can lower the count.
+            // A metadata recovery can lower the count of failed backups. Follow it down, or new
+            // failures would be taken as already reported.
             self.failed_backups_told = self.failed_backups_told.min(failed_backups.count);
         }
         self.note_absent(elapsed, problems);

@@ -45,7 +45,8 @@ impl PathFacts {
         self.failed_ago.is_some_and(|ago| ago < RETRY_AFTER)
     }
 
-    /// Whether it is worth taking an export from an owner that may still work.
+    /// Whether this gateway is healthy enough to be given an export whose current owner may still
+    /// work.
     pub fn is_sound(&self) -> bool {
         self.is_willing() && !self.has_problem && !self.has_failed_lately()
     }
@@ -76,7 +77,8 @@ pub enum Awaited {
 pub struct OwnerFacts {
     pub path: PathFacts,
     pub state: HolderState,
-    /// Chunkservers hear it, so it may serve its hosts without the MDS.
+    /// The chunkservers receive the owner's keep-alives, so it may still be serving its hosts even
+    /// if it cannot reach the MDS.
     pub is_heard_elsewhere: bool,
     pub awaited: Option<Awaited>,
 }
@@ -89,7 +91,8 @@ pub enum HandOverReason {
     Stopping,
     /// The owner is down, and only a fence can stop a removed host.
     Unreachable,
-    /// Only chunkservers hear the owner, and the hosts of its last report may have left.
+    /// The owner reaches the chunkservers but not the MDS, so the MDS cannot tell whether its hosts
+    /// are still connected to it.
     Unheard,
     Failing,
     NotAttaching,
@@ -99,12 +102,13 @@ pub enum HandOverReason {
 }
 
 impl HandOverReason {
-    /// For how long the reason must last.
+    /// How long this condition must persist before the export gets a new owner.
     pub const fn time_limit(self) -> Duration {
         Duration::from_secs(match self {
             Self::Vacant | Self::Down | Self::Stopping => 0,
             Self::Unreachable | Self::Failing | Self::Balance => 2,
-            // A host connects its paths one after the other.
+            // A host connects its paths one after the other, so give it time to reach the owner
+            // too.
             Self::HostsElsewhere => 4,
             Self::Lagging => 8,
             Self::NotAttaching => 15,

@@ -58,7 +58,8 @@ impl Holders<'_> {
         Ok(!row.head || self.add_item(TrashEntry::Volume(row.volume))?)
     }
 
-    /// The maximum ancestry depth bounds the recursion.
+    /// Adds the trash items that hold the layer's snapshots or their clones. The maximum ancestry
+    /// depth bounds the recursion.
     fn add_snapshots(&mut self, layer: LayerId) -> Step<bool> {
         for (at, LayerSnapshotRow(id)) in self.tx.under::<LayerSnapshotRow>(&layer)? {
             let row: SnapshotRow = self.tx.expect(&id)?;

@@ -197,7 +197,7 @@ impl ClusterView {
                         .is_lt()
             });
             for target in emptier.filter(|target| target.pool == source.pool) {
-                // No replica fits if the smallest possible one does not.
+                // Skip the target early if even a replica of one byte should not move there.
                 let holds_most = target.replicas >= u64::from(self.copysets_max);
                 if holds_most || self.failing.contains(&target.id) || !source.should_give(1, target)
                 {

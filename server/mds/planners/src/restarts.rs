@@ -67,8 +67,10 @@ impl HostFacts {
         self.free_memory_bytes = self.free_memory_bytes.saturating_sub(needed);
     }
 
-    /// A restart boots from the definition, which may have been edited since the last guest booted.
-    /// That guest still counts, because the host's examination may be older than it.
+    /// The memory that a restart of the VM needs: the larger of its definition's and its last
+    /// guest's. A restart boots from the definition, which may have been enlarged since that guest
+    /// booted. The guest's size still counts, because the host may have read the definition before
+    /// that guest booted.
     fn memory_of(&self, vm: VolumeId, memory_bytes: u64) -> u64 {
         match self.examined.get(&vm) {
             Some(Ok(defined)) => memory_bytes.max(*defined),
@@ -92,7 +94,8 @@ pub fn observe(row: &VmRestartRow, host: &str, boot: &str, seen: Observation) ->
     if seen == Observation::Destination && row.placement.is_some() {
         row.destination = Some(VmDestination { host: host.to_owned(), boot: boot.to_owned() });
     } else if seen == Observation::Absent {
-        // After a reboot, the QEMU may have ended with the guest in it, so the destination stays.
+        // Forget the destination only if it has not rebooted. After a reboot, the guest may have
+        // arrived there and died with the host, and must then be restarted.
         row.destination.take_if(|to| to.host == host && to.boot == boot);
     }
     let Some(placement) = row.placement.as_mut().filter(|it| it.host == host) else { return row };

@@ -6,7 +6,7 @@ pub(crate) const NEARLY_FULL_PERCENT: u64 = 85;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskRoom {
-    /// Never 0.
+    /// The disk's size in bytes, which is never 0.
     pub capacity_bytes: u64,
     /// Bytes that can still be allocated.
     pub free_bytes: u64,

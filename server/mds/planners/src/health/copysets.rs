@@ -38,10 +38,10 @@ pub struct CopysetHealth {
 
 /// What the clients together know about chunkservers, by their addresses.
 struct ClientEvidence<'a> {
-    /// There are clients, and no IO waits.
+    /// At least one client exists, and none of them has IO that is waiting.
     none_waits: bool,
     reached: BTreeSet<&'a str>,
-    /// Some client has tried these, and none has reached them.
+    /// The addresses that some client has failed to reach, and that no client has reached.
     missed: BTreeSet<&'a str>,
 }
 
@@ -110,7 +110,8 @@ impl HealthFacts {
         member: &ReplicaRow,
     ) -> ReplicaState {
         let Some(disk) = self.disk_of(member) else { return ReplicaState::Missing };
-        // The leader confirms its followers, and they confirm it.
+        // Other replicas can show that this one works even if it does not report itself: a follower
+        // is confirmed by a leader that lists it, and a leader by a follower that has a quorum.
         let is_confirmed = copyset.members.iter().filter_map(|m| self.report_of(m)).any(|peer| {
             let leads = member.chunkserver == copyset.leader;
             peer.has_quorum && (leads || peer.followers.contains(&member.replica))
@@ -213,7 +214,8 @@ impl HealthFacts {
             self.replica_state(copyset, member) == ReplicaState::Current
                 && self.report_of(member).is_some_and(ReplicaFacts::can_lead)
                 && self.disk_of(member).is_some_and(|disk| {
-                    // Any disk that answers is better than one that hangs.
+                    // A disk that is not fit to lead is still better than a leader's disk that
+                    // hangs, as long as it has reported no fault.
                     (disk.may_lead() || (leader.record.hangs() && !disk.has_cause()))
                         && (!disk.is_full || leader.is_full)
                         && disk.daemon.is_steady

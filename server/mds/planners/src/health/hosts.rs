@@ -136,7 +136,8 @@ impl HealthFacts {
                 if self.mds.nodes.len() < 3 { StopCheck::Redundancy } else { StopCheck::Mds };
             objections.push(Objection::new(check, text));
         }
-        // This only explains an objection, so it is skipped together with that one.
+        // Name the other hosts in maintenance, because they may be the reason for a missing
+        // majority. Use the same check as that objection, so that skipping it skips these too.
         let lacking = [Some(StopCheck::Replicas), Some(StopCheck::Mds)];
         if let Some(check) = objections.iter().map(|it| it.check).find(|it| lacking.contains(it)) {
             let others = self.maintenance.keys().filter(|name| !hosts.contains(name));

@@ -21,9 +21,9 @@ const BAD_LUCK_SECONDS: u64 = 20;
 /// One end of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LinkEnd<'a> {
-    /// By its description.
+    /// A client, identified by its description.
     Client(&'a str),
-    /// By its address.
+    /// A host, identified by its address.
     Host(&'a str),
 }
 
@@ -69,7 +69,8 @@ fn volumes_of<L>(complaints: &[Complaint<'_, L>]) -> Vec<u64> {
         .collect()
 }
 
-/// Whether it loses packets although it is not full.
+/// Whether a link's packet loss points to a fault. Loss on a link with a queue is explained by
+/// congestion.
 const fn is_faulty(link: &LossyLink) -> bool {
     link.queue_micros == 0
 }

@@ -12,9 +12,10 @@
 //!                          +-- pairs.rs ----- pools of two replicas, and their arbiter
 //!                          +-- stop.rs ------ ok-to-stop
 //! ```
-//! Invariants: health is what guests experience, so a client that waits outweighs daemons that feel
-//! well. What was not observed is never good. A client's report never changes the state of a
-//! replica, so one bad client cannot move a leader.
+//! Invariants: health is what guests experience, so a client whose IO is waiting makes the cluster
+//! unhealthy even if every daemon reports good health. A state that has not been observed never
+//! counts as healthy. A client's report never changes the state of a replica, so one bad client
+//! cannot move a leader.
 
 mod clocks;
 mod copysets;

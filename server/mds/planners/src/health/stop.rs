@@ -26,7 +26,8 @@ use std::time::Duration;
 pub const OBSERVATION: Duration = Duration::from_secs(6);
 /// A daemon or client that is silent for longer may just have died, or been cut off.
 pub const SILENCE_MAX: Duration = Duration::from_secs(2);
-/// Below [`OBSERVATION`], so a replica has applied all that was written before the question.
+/// The most that a remaining replica may lag. It is below [`OBSERVATION`], so such a replica has
+/// applied everything that was written before the operator asked.
 const LAG_MAX: Duration = Duration::from_secs(3);
 
 fn is_dependable(daemon: &DaemonFacts) -> bool {
@@ -39,7 +40,7 @@ pub struct Objection {
     /// The check that has failed. `None` if an admin has accepted the risk, so it is only a
     /// warning.
     pub check: Option<StopCheck>,
-    /// For people.
+    /// The explanation that is shown to the operator.
     pub text: String,
 }
 
@@ -207,7 +208,8 @@ impl HealthFacts {
         if leaders.is_empty() {
             return Some("have no majority whose members reach each other".into());
         }
-        // Any of them may win the election. A client needs a link to it, or to a relay.
+        // Any of these replicas may win the election, so every client must reach each of them,
+        // directly or through another replica as a relay.
         let cut_off = self.clients.iter().find(|client| {
             let reached = || left.iter().filter(|daemon| !misses(&client.broken_links, daemon));
             leaders.iter().any(|leader| !reached().any(|relay| relay.is_linked_with(leader)))

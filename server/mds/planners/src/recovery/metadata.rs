@@ -786,7 +786,8 @@ fn trash(tx: &mut Tx<'_>, known: &Layers, found: &mut RecoveryFindings) -> Step<
     for (id, mut deleted) in tx.all::<DeletedVolumeRow>()? {
         let volume: VolumeRow = tx.expect(&id)?;
         match known.get(&volume.layer) {
-            // It was purged after the copy was made.
+            // The chunkservers have deleted the head layer, so the volume was purged after the copy
+            // was made.
             Some(head) if head.gone => {}
             Some(head) if head.fence > volume.epoch => {
                 let path = give_path(tx, id, &deleted.path)?;
@@ -1001,7 +1002,8 @@ fn attaches(
             row.attached = row.attached.map(|attached| AttachRow { epoch: fence, ..attached });
             row.migration = None;
         } else if fence > row.epoch {
-            // The client's id is unknown, so only its epoch identifies it.
+            // The chunkservers have seen a newer attach than the copy records. They report only its
+            // epoch, so record it without a client id.
             let description =
                 "a client that attached after the copy of the metadata was made".to_owned();
             let owner = row.owner.clone();

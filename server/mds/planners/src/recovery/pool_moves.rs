@@ -25,7 +25,9 @@ pub(super) fn settle(
         let old = known.get(&tx.expect::<VolumeRow>(&id)?.layer);
         let new = known.get(&tx.expect::<VolumeRow>(&row.target)?.layer);
         let layers = pool_moves::layers_of(tx, row.target)?;
-        // An earlier recovery may have kept the target, and raised its epoch as a switch does.
+        // A high fence on the target's head normally proves that the switch has happened. But an
+        // earlier recovery from this copy may have raised that fence too, so after one, also
+        // require that the old head has been deleted.
         let fence_tells = recoveries == 1 || old.is_some_and(|head| head.gone);
         if layers.iter().all(|layer| known.get(layer).is_some_and(|layer| layer.gone)) {
             let why = "the metadata was recovered; this move had ended before";

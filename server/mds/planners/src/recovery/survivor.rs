@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 #[derive(Debug, Clone)]
 pub enum ReplicaState {
-    /// On a lost disk, damaged, quarantined or missing.
+    /// The replica is unusable: it is on a lost disk, damaged, quarantined or missing.
     Dead,
     /// Its chunkserver is down, but not declared lost.
     Absent(ChunkserverId),
