@@ -134,7 +134,9 @@ impl Attaches {
                         }
                         return self.granted(*grant, r.data_key);
                     };
-                    // Another volume took this name after the check above.
+                    // The client cannot read the backup that this volume depends on, so undo the
+                    // attach. This happens only if another volume took the name after the earlier
+                    // check.
                     let volume = grant.volume.id;
                     let epoch = grant.epoch;
                     self.core

@@ -16,9 +16,11 @@ use std::path::{Path, PathBuf};
 /// Maximum number of initial nodes. Five survive two failures.
 const INITIAL_NODES_MAX: usize = 5;
 
-/// A shorter silence may just be a stall on a busy machine.
+/// The lowest allowed `rebuild_after_seconds`. A shorter silence may just be a stall on a busy
+/// machine.
 const REBUILD_AFTER_SECONDS_MIN: u32 = 3;
-/// A client needs this long to notice that it is cut off, and to be heard through chunkservers.
+/// The lowest allowed `takeover_seconds`. A client needs this long to notice that it is cut off
+/// from the MDS, and to show through the chunkservers that it is alive.
 const TAKEOVER_SECONDS_MIN: u32 = 5;
 
 /// The configuration of one node.

@@ -51,7 +51,8 @@ impl OpenQuestions {
         receiver
     }
 
-    /// Returns whether somebody still waited.
+    /// Passes a client's answer to the task that asked for it. Returns `false` if that task is no
+    /// longer waiting.
     fn answer(&self, volume: VolumeId, token: u64, answer: ClientAnswer) -> bool {
         self.0.lock().remove(&(volume, token)).is_some_and(|waiting| waiting.send(answer).is_ok())
     }
@@ -96,7 +97,8 @@ impl Holds {
             chunkservers: self.attaches.some_chunkservers(to_pool)?,
         };
         match self.ask(volume, token, Event::Hold(order), HOLD_PREPARE_TIMEOUT + limit).await? {
-            // A hold may expire at any time. The worker always learns that from the switch.
+            // Treat an expired hold like a valid one. A hold can expire at any later moment too, so
+            // the worker has to handle a refused switch anyway.
             ClientAnswer::Held(HoldAnswer::Held | HoldAnswer::Expired) => Ok(token),
             ClientAnswer::Held(HoldAnswer::NoDataPath) => Err(failed(HoldFailure::NoDataPath)),
             _ => Err(failed(HoldFailure::Expired)),

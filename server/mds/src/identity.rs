@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! offset size field
-//! 0      8    magic "OGEEMDS<" (its last byte is '0' plus the version)
+//! 0      8    magic "OGEEMDS=" (its last byte is '0' plus the version)
 //! 8      4    node number, u32 little-endian; 0: not a member yet
 //! 12     4    `node` of the configuration that it was made with, u32 little-endian
 //! 16     16   instance, random
@@ -25,7 +25,7 @@ use ogee_disk::DataDir;
 
 const NAME: &str = "identity";
 const MAGIC: &[u8; 7] = b"OGEEMDS";
-/// Stored as an ASCII digit.
+/// The format version of the data directory. The file stores it as the byte `b'0' + FORMAT`.
 pub(crate) const FORMAT: u8 = 13;
 /// Maximum file size: enough for the fields and a 255-byte name.
 const BYTES_MAX: u64 = 512;

@@ -91,7 +91,8 @@ impl MetricSource for Metrics {
             ("mds_tasks", "Tasks in progress", shared.count::<TaskRow>()),
         ];
         for (name, meaning, rows) in rows {
-            // Omit the metric. An unreadable store stops the node elsewhere.
+            // If the rows cannot be read, only omit the metric. Other code stops the node when its
+            // store is unreadable.
             if let Ok(rows) = rows {
                 page.gauge(name, meaning, rows)?;
             }

@@ -25,7 +25,8 @@ const LOG_ROOM_BYTES_MIN: u64 = 6 << 20;
 pub(crate) struct Reserve {
     pub(crate) store: Arc<OverflowStore>,
     pub(crate) wal: Wal,
-    /// These two hold the directory's lock, so they are dropped after the stores.
+    /// `dir` and `ballast` hold the data directory's lock. They are declared last, so that the
+    /// stores are closed before the lock is released.
     pub(crate) dir: DataDir,
     pub(crate) ballast: Ballast,
 }

@@ -203,7 +203,8 @@ async fn settle(
         settled = bootstrap::settle(identity, &roster_store, config, dir, network) => settled,
         () = acceptor => unreachable!("the acceptor never ends"),
     };
-    // Connected peers reconnect and then reach the full service.
+    // Stop this provisional server, which only answers identity probes. Its peers then reconnect
+    // and reach the full service.
     drop(stop);
     if tokio::time::timeout(STOP_TIMEOUT, &mut server).await.is_err() {
         server.abort();

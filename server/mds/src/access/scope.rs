@@ -138,7 +138,8 @@ impl ScopeCheck<'_> {
     /// tenant's guest.
     pub(crate) fn key(&self, key: Option<&mds::WrappedKey>) -> Result<()> {
         let Some(mds::WrappedKey { name, .. }) = key.filter(|key| key.is_well_formed()) else {
-            // The handler refuses a malformed one.
+            // Let a missing or malformed key pass this check. The call's handler refuses a
+            // malformed one.
             return Ok(());
         };
         self.require(|tx| {

@@ -112,7 +112,8 @@ impl Tickets {
                 volume: row.volume,
                 layer,
                 epoch: AttachEpoch(0),
-                // The base version and the first writes: see `ogee_client::BackupLayer`.
+                // A hydrator needs only the layer's base version and the seq of its first writes.
+                // See `ogee_client::BackupLayer`.
                 seqs: VolumeSeq(0)..=VolumeSeq(1),
                 size_bytes: self
                     .core

@@ -26,7 +26,8 @@ use tonic::codegen::http::{Request, Response};
 const CALLS_MAX: usize = 256;
 /// Open streams of one identity. Each attached volume has one.
 const STREAMS_MAX: usize = 16_384;
-/// A request of a role that is not trusted. Others may have gRPC's 4 MiB.
+/// The maximum size of a request from a role that is not trusted. Trusted roles may send up to
+/// gRPC's limit of 4 MiB.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 /// How a method counts.

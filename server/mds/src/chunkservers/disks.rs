@@ -82,7 +82,8 @@ impl DiskRecords {
             if row.fault.is_some() || row.is_failing() || row.is_flapping(now) {
                 unhealthy.insert(id);
             }
-            // The fault may be that of an earlier process, if the present one has yet to report.
+            // Count the daemon as running only once its current process has sent a disk report.
+            // Until then, the stored fault may be that of an earlier process.
             let holder = self.core.read(|tx| identity::of(tx, id))?.incarnation;
             let runs = steady.contains(&id) && row.counted.incarnation == holder;
             let is_calm = now.saturating_sub(row.interruptions.last_unix_ms) > PROBATION_MS;
@@ -102,7 +103,8 @@ impl DiskRecords {
             return Ok(());
         }
         let view = self.views.view()?;
-        // A new leader does not know the sizes of replicas yet.
+        // Do not drain a disk while the size of one of its replicas is unknown, as it is to a new
+        // leader, because the planner could not tell whether the targets have room.
         let unsized_rows =
             view.copysets.iter().filter(|(id, _)| !view.replica_bytes.contains_key(id));
         for replica in unsized_rows.flat_map(|(_, row)| &row.replicas) {

@@ -31,7 +31,7 @@ pub(crate) async fn pace(core: &Core, reply: &mds::HeartbeatReply) -> Result<()>
         return Ok(());
     }
     let period = (SPACING * count_of(core.shared.addresses()?.all.len())).min(PERIOD_MAX);
-    // The time in a busy leader's queue counts too.
+    // Subtract the time that the call has already waited in a busy leader's queue.
     let waited = Caller::current().arrived.map_or(Duration::ZERO, |at| at.elapsed());
     let hold = period.saturating_sub(HEARTBEAT_INTERVAL + waited);
     if !hold.is_zero() {

@@ -134,10 +134,12 @@ impl Registrar {
         let incarnation = holder.identity.incarnation;
         let wait = || Ok(Some(Reply { wait: true, ..Default::default() }));
         if r.accept_older && (!self.claims.is_informed() || self.may_have_died()?) {
-            // It is too early to tell which copysets have a majority without this disk.
+            // Before accepting an older copy of a disk, the leader must know which other
+            // chunkservers are alive, to tell which copysets have a majority without this disk. It
+            // does not know yet.
             return wait();
         }
-        // The disk is unknown or was removed.
+        // A disk that is unknown or was removed has no holder to compete with, so it may proceed.
         let Some(row) = holder.row.as_ref().filter(|row| row.uuid == new.uuid) else {
             return Ok(None);
         };
@@ -188,7 +190,8 @@ impl Registrar {
             && identity.incarnation == r.incarnation
             && r.high_water_mark >= identity.high_water_mark.max(remembered)
         {
-            // A keepalive, or a retry after a lost reply. There is nothing to write.
+            // The process already holds the identity, so this call is a keep-alive or a retry after
+            // a lost reply, and no row changes.
             self.claims.heard(id, r.high_water_mark, identity.high_water_mark);
             let cluster =
                 self.core.row::<ClusterRow>(&())?.ok_or(CommandRefusal::NotFormed)?.cluster;
@@ -209,7 +212,8 @@ impl Registrar {
                 Err(error)
                     if error.is_refusal(|refusal| *refusal == CommandRefusal::PlanOutdated) =>
                 {
-                    // Another process won the race. Wait to see which one is alive.
+                    // Another process has claimed the identity since the check. Have this one wait,
+                    // until it is clear which of the two is alive.
                     return Ok(Reply { wait: true, ..Default::default() });
                 }
                 Err(error) => return refused(error),

@@ -133,7 +133,8 @@ impl Hosts {
     pub(crate) async fn set_host_out(&self, r: mds::SetHostOutRequest) -> Result<StorageHost> {
         let reason = r.out.then_some(OutReason::Asked);
         for chunkserver in self.find(&r.host).await?.chunkservers.into_iter().map(ChunkserverId) {
-            // A bad disk must not return to service along with its host.
+            // Change only a disk that is in, silent or out on request. A disk that is out because
+            // it is lost, failing or flapping must not return to service along with its host.
             let present = self.core.row::<OutRow>(&chunkserver)?.map(|row| row.reason);
             if matches!(present, None | Some(OutReason::Silent | OutReason::Asked)) {
                 self.core.propose(Command::SetOut { chunkserver, reason }).await?;

@@ -68,7 +68,8 @@ impl VolumeLoads {
         let key = (sender.principal().map(|who| who.name.clone()), client);
         let is_own = |id| self.core.read(|tx| sender.sees(tx, VolumeId(id))).unwrap_or(false);
         let own = loads.iter().take(VOLUMES_MAX).filter(|load| is_own(load.volume));
-        // The sum also cuts a histogram that is too long.
+        // Adding an empty load truncates a histogram that has too many buckets, which bounds the
+        // memory that a client can use.
         let loads = own.map(|load| (load.volume, load.plus(&VolumeLoad::default()))).collect();
         let mut reports = self.reports.lock();
         reports.last.insert(key, LoadReport { at: clock::now(), loads });

@@ -53,7 +53,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 const EVENTS_PER_PAGE: usize = 500;
-/// Room for the longest path and some words.
+/// The maximum length of a deletion event's text, which is enough for the longest path and an
+/// explanation.
 const DELETION_TEXT_BYTES_MAX: usize = 6000;
 /// The MDS keeps at most this many stalled volumes, and broken links, of one client.
 const REPORTED_MAX: usize = 1024;
@@ -115,9 +116,9 @@ pub(crate) struct HealthMemory {
     unreadable: Mutex<Option<(UnreadableData, Instant)>>,
     /// Clients probe all their links when this changes.
     probe_round: AtomicU64,
-    /// [`HealthFacts::to_probe`] of a second ago.
+    /// The result of [`HealthFacts::to_probe`], which is refreshed every second.
     to_probe: Mutex<Vec<String>>,
-    /// The problems of a second ago.
+    /// The problems that the previous run of `record_events` has found.
     previous: Mutex<Vec<RecordedProblem>>,
     failing_targets: Mutex<Vec<Problem>>,
 }

@@ -45,7 +45,7 @@ struct AttachSession {
     /// When the client was last known to be alive.
     seen: Instant,
     quiesce: Option<PendingQuiesce>,
-    /// Both are `None` until the client has opened a stream.
+    /// The client's id. This and `build` are `None` until the client has opened an event stream.
     client: Option<u64>,
     build: Option<Build>,
 }
@@ -143,7 +143,7 @@ pub(crate) struct CurrentAttach {
     pub(crate) complete: bool,
     /// The chain of layers has at most one lazy layer.
     pub(crate) parent_complete: bool,
-    /// For `seq` and `size_bytes`.
+    /// The sealed extension of the client's ticket that allows it to use `seq` and `size_bytes`.
     pub(crate) extension: Option<SealedExtension>,
 }
 
@@ -340,7 +340,8 @@ impl ClientRegistry {
             return false;
         };
         if let Some(sender) = quiesce.acknowledged.take() {
-            // An error means that the MDS timed out. The next state event releases the client.
+            // The send fails only if the snapshot operation has stopped waiting. The next state
+            // event then releases the client's writes.
             let _ = sender.send(());
         }
         true
@@ -402,7 +403,8 @@ impl ClientRegistry {
         self.state.lock().sessions.get(&volume).is_some_and(|session| session.offer(event))
     }
 
-    /// Asks a volume's client to watch its IO. `None` if there is no client that can.
+    /// Asks a volume's client to measure its IO for `millis` milliseconds. Returns `None` if no
+    /// client could be asked.
     pub(crate) fn sample(
         &self,
         volume: VolumeId,

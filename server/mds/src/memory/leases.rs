@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 pub(crate) struct TaskProgress {
     /// The unit depends on the task's kind.
     pub(crate) done: u64,
-    /// 0: not known.
+    /// The total amount of work, in the unit of `done`, or 0 if it is not known.
     pub(crate) total: u64,
 }
 

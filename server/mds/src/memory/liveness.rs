@@ -48,7 +48,7 @@ pub(crate) struct Vitals {
     pub(crate) low_space: bool,
     /// The data folder lies on dm-crypt.
     pub(crate) encrypted: bool,
-    /// Empty: healthy.
+    /// The disk's error message, or empty if it is healthy.
     pub(crate) disk_error: String,
     /// Replicas that are damaged or missing although the disk works.
     pub(crate) failed: Vec<ReplicaId>,
@@ -77,7 +77,7 @@ pub(crate) struct Vitals {
 /// The leader of a copyset as last reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct ReportedLeader {
-    /// 0: unknown.
+    /// The chunkserver that leads the copyset, or 0 if that is unknown.
     pub(crate) chunkserver: ChunkserverId,
     pub(crate) term: Term,
 }

@@ -56,9 +56,11 @@ struct Case<'a> {
     shown: &'a mds::Mirror,
     peer: &'a PeerFacts,
     request: &'a mds::ChangeMirrorsRequest,
-    /// Its mirror has ended, and it only happens to be among the selected volumes.
+    /// The volume's mirror has ended, and the admin's selection includes it without naming it. See
+    /// [`is_left_over`].
     is_left_over: bool,
-    /// The caller repeats its request to wait for the end.
+    /// The caller has sent this request before, and repeats it to wait until the action has
+    /// finished.
     is_repeated: bool,
 }
 
@@ -200,8 +202,9 @@ impl Case<'_> {
         }
         if !is_downstream(row, entry) {
             let why = refusal(format!("was not handed over by {name}, which may be promoted too"));
-            // Only skip a volume that never failed over. An error would push the admin to force the
-            // failback of all the others.
+            // If the peer still has the volume as a secondary, it never failed over, so skip it
+            // instead of failing. An error would push the admin to force the failback of all the
+            // other volumes.
             let has_stayed = entry.role() == mds::MirrorRole::Secondary;
             return if has_stayed { Ok(Verdict::Unfit(why)) } else { Err(why) };
         }
@@ -221,9 +224,9 @@ impl Case<'_> {
 
 type Groups = BTreeMap<(PeerId, u64), MirrorRows>;
 
-/// Whether a mirror has ended, and so have those of all volumes that share its last sync, none of
-/// which the admin has named. Its data may be months old, and a promotion would bring a deleted
-/// volume back at both sites.
+/// Whether a volume should be left out of an action, because its mirror has ended, as have those of
+/// all volumes that share its last sync, and the admin has named none of them. Its data may be
+/// months old, and promoting it would bring a deleted volume back at both sites.
 fn is_left_over(row: &MirrorRow, group: &MirrorRows, selection: &Selection) -> bool {
     let mut sync = group.iter().filter(|(_, member)| member.current() == row.current());
     sync.all(|(id, member)| member.has_ended && !selection.volumes.contains(id))
@@ -234,7 +237,8 @@ pub(crate) struct MirrorChanges {
     pub(crate) core: Arc<Core>,
     pub(crate) mirror_views: Arc<MirrorViews>,
     pub(crate) secondaries: Arc<Secondaries>,
-    /// Held during a call.
+    /// The replies to recent requests, for retries. The lock is held for a whole call, so that
+    /// calls run one at a time.
     pub(crate) replies: tokio::sync::Mutex<VecDeque<(RequestId, mds::ChangeMirrorsReply)>>,
 }
 
@@ -507,7 +511,8 @@ impl MirrorChanges {
         Ok(left.into_iter().take(SENT_MAX as usize).map(change).collect())
     }
 
-    /// Whether a peer may have volumes of which this site has not yet made any.
+    /// Whether some peer has no mirror here yet but may be offering volumes, so that their first
+    /// sync is still to come.
     async fn may_get_first_volumes(&self, since_unix_ms: u64) -> Result<bool> {
         for (peer, _) in self.core.rows::<PeerRow>()? {
             let facts = self.mirror_views.peer_facts(peer)?;

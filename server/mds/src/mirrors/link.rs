@@ -20,15 +20,16 @@ use std::time::Duration;
 
 /// How long a worker's claim lasts without a renewal.
 const CLAIM_LASTS: Duration = Duration::from_secs(15);
-/// How long anything may be wrong before it is a problem.
+/// How long a peer may be silent, or a sync may keep failing, before that is reported as a problem.
 pub(super) const GRACE: Duration = Duration::from_secs(60);
 
-/// All times in milliseconds are by this site's [`MirrorClockRow`].
+/// What the leader remembers about one peer. All times in milliseconds are by this site's
+/// [`MirrorClockRow`].
 pub(super) struct PeerLink {
     pub(super) claim: Option<(u64, Instant)>,
-    /// The peer's latest catalog, whichever site has connected.
+    /// The peer's latest list of its mirrors, whether we have fetched it or the peer has sent it.
     pub(super) catalog: Option<Arc<PeerCatalog>>,
-    /// When that came, or else when this leader first looked at the peer.
+    /// When `catalog` arrived. Without a catalog, when this leader first looked at the peer.
     pub(super) heard: Instant,
     /// The result of our worker's last catalog exchange, and a time before that exchange began.
     pub(super) fetched: Option<(u64, Result<Arc<PeerCatalog>, String>)>,
@@ -36,12 +37,12 @@ pub(super) struct PeerLink {
     /// Groups whose syncs are due, most overdue first.
     pub(super) due: Vec<u64>,
     pub(super) running: BTreeSet<u64>,
-    /// The worker's latest answers.
+    /// For each volume, the worker's latest answer to whether it has writes that the peer lacks.
     pub(super) checked: BTreeMap<VolumeId, mds::MirrorCheck>,
     pub(super) verifying: VerificationQueue,
     /// This site's disks without a mirror, whose VMs have other disks mirrored to the peer.
     pub(super) unmirrored: Vec<mds::UnmirroredDisk>,
-    /// The secondaries that the peer has made here.
+    /// The number of secondaries at this site that were created for the peer's volumes.
     pub(super) received: usize,
     /// Some volume here is demoted, or is a secondary of the peer.
     pub(super) is_receiving: bool,
@@ -53,9 +54,9 @@ pub(super) struct GroupMemory {
     pub(super) attempts: u32,
     pub(super) planned: Option<Instant>,
     pub(super) is_first_copy: bool,
-    /// The last failure, and since when it fails.
+    /// The text of the last failure, and when the current series of failures began.
     pub(super) failure: Option<(String, Instant)>,
-    /// Somebody waits for a sync that is not older than this.
+    /// A caller is waiting for a sync that contains all writes from before this time.
     pub(super) sync_unix_ms: u64,
 }
 
@@ -119,8 +120,8 @@ pub(super) fn is_downstream(row: &MirrorRow, entry: &MirrorEntry) -> bool {
     }
 }
 
-/// The comparison that tells whether this site has writes that the peer lacks. `None` if the
-/// question does not arise, or needs no comparison.
+/// The comparison that a worker must run to find out whether this site has writes that the peer
+/// lacks. `None` if the roles make that irrelevant, or if the answer is known without reading data.
 pub(super) fn check_of(
     id: VolumeId,
     row: &MirrorRow,
@@ -155,8 +156,8 @@ impl PeerLink {
         (answer.snapshot == check.snapshot && answer.base == check.base).then_some(answer)
     }
 
-    /// Whether this site has writes that the peer lacks, and that no admin has given up. `None`
-    /// while that is not known.
+    /// Whether this site has writes that the peer lacks, and that no admin has agreed to discard.
+    /// `None` while that is not known.
     pub(super) fn is_written(
         &self,
         id: VolumeId,
@@ -177,7 +178,8 @@ impl PeerLink {
         is_downstream(row, entry) && self.is_written(id, row, entry) == Some(false)
     }
 
-    /// When the peer was last seen demoted with this content, or 0. Its admin may have undone that.
+    /// When a catalog last showed that the peer is demoted and that this secondary has all its
+    /// writes, or 0 if the latest one does not. The peer's admin may have promoted it again since.
     fn handed_over_unix_ms(&self, row: &MirrorRow) -> u64 {
         let Some((asked, Ok(catalog))) = &self.fetched else { return 0 };
         catalog.entries.get(&row.disk).filter(|it| is_handed_over(row, it)).map_or(0, |_| *asked)
@@ -215,7 +217,7 @@ impl PeerLink {
         Some(then.min(now))
     }
 
-    /// Why a mirror makes no progress, and whether that has lasted.
+    /// Why a mirror makes no progress, and whether the cause has lasted for longer than `GRACE`.
     pub(super) fn cause(&self, peer: &PeerFacts, row: &MirrorRow) -> Option<(String, bool)> {
         let is_silent = self.heard.elapsed() > GRACE;
         if let Some(obstacle) = &peer.obstacle {
@@ -348,8 +350,9 @@ impl PeerLink {
         (state, Vec::from_iter(parts.filter(|part| !part.is_empty())).join("; "))
     }
 
-    /// Corrects a conflict between two primaries if the peer does not answer. It may have been
-    /// destroyed, and the usual advice could then only be followed here, on the only live copy.
+    /// Replaces the advice for a conflict between two primaries if the peer does not answer. The
+    /// usual advice is to give up one side's writes. If the peer has been destroyed, an admin could
+    /// follow it only here, on the only remaining copy.
     fn unless_unreachable(&self, peer: &str, (state, advice): (State, String)) -> (State, String) {
         let is_silent = self.heard.elapsed() > GRACE;
         let is_unreachable = is_silent || matches!(self.fetched, Some((_, Err(_))));
@@ -363,7 +366,8 @@ impl PeerLink {
         (if is_silent { State::Late } else { state }, advice)
     }
 
-    /// A state that only an admin can end.
+    /// The state and the advice for a mirror whose two sites disagree in a way that only an admin
+    /// can resolve.
     fn conflict(
         &self,
         peer: &str,

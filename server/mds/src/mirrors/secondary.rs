@@ -80,7 +80,8 @@ pub(crate) struct Secondaries {
     pub(crate) memory: Mutex<SecondaryMemory>,
 }
 
-/// Takes or renews a claim, unless another worker has it and reaches the peer.
+/// Makes `worker` responsible for the peer, or renews its claim. Returns `false` if another worker
+/// holds the claim, unless that worker's last attempt to reach the peer has failed.
 fn claim(link: &mut PeerLink, worker: u64) -> bool {
     let has_failed = matches!(link.fetched, Some((_, Err(_))));
     let is_granted = has_failed || link.worker().is_none_or(|holder| holder == worker);
@@ -112,7 +113,8 @@ fn due_unix_ms(
     Some(if is_urgent { 0 } else { last.unix_ms + u64::from(entry.interval_seconds) * 1000 })
 }
 
-/// Lists the groups that are due. Returns when the next of the others is.
+/// Stores the groups whose syncs are due in `link.due`. Returns the mirror time at which the next
+/// of the remaining groups becomes due.
 fn find_due(
     link: &mut PeerLink,
     catalog: &PeerCatalog,
@@ -159,7 +161,8 @@ fn find_due(
             .iter()
             .filter_map(|((_, row), e)| due_unix_ms(clock, row, e, memory.sync_unix_ms));
         match times.chain((known.len() < disks.len()).then_some(0)).min() {
-            // Those that fail go behind the others.
+            // Sort equally overdue groups by their last attempt, so that a group that keeps failing
+            // does not starve the others.
             Some(time) if time <= now => due.push((time, memory.planned, *group)),
             later => {
                 memory.failure = None;
@@ -197,10 +200,11 @@ fn next_groups(link: &mut PeerLink, room: usize) -> Vec<(u64, bool)> {
     taken
 }
 
-/// The syncs of a volume that the present rules do not keep, oldest first.
+/// The syncs of a volume that the current retention rules do not keep, oldest first.
 ///
-/// Time counts only up to the last successful sync, in either direction, so that a mirror which
-/// fails never ages its good copies out. The points stay, because a failback needs one as its base.
+/// Ages are measured up to the last successful sync in either direction, not up to now, so that a
+/// failing mirror never expires its last good copies. The snapshots of the mirror's points are
+/// always kept, because a failback needs one as its base.
 fn expired_without_sync(
     tx: &Tx<'_>,
     id: VolumeId,
@@ -300,7 +304,7 @@ impl Secondaries {
         })
     }
 
-    /// Compares all mirrors with what an exchange has brought.
+    /// Updates the plan for a peer's mirrors from the result of a catalog exchange.
     async fn survey(
         &self,
         peer: PeerId,
@@ -340,7 +344,8 @@ impl Secondaries {
         Ok(())
     }
 
-    /// The comparisons that lack an answer, and then those whose answer is old.
+    /// The comparisons that the worker should run to find out whether this site has writes that the
+    /// peer lacks. Unanswered ones come first, then those whose answer is out of date.
     fn checks(&self, link: &mut PeerLink, rows: &MirrorRows) -> Result<Vec<mds::MirrorCheck>> {
         let unix_ms = clock::unix_ms();
         let needed: BTreeMap<_, _> = rows
@@ -353,7 +358,8 @@ impl Secondaries {
         };
         let mut checks = Vec::from_iter(needed.into_values());
         checks.retain(|check| link.answer(check).is_none_or(is_old));
-        // Those that always fail must not crowd out the others.
+        // Shuffle before truncating, so that comparisons that always fail do not crowd out the
+        // others.
         rng::shuffle(&mut checks);
         checks.sort_by_key(|check| link.answer(check).map(|answer| answer.unix_ms));
         checks.truncate(ITEMS_MAX);
@@ -426,7 +432,8 @@ impl Secondaries {
         request: &mds::MirrorSyncRequest,
         offer: &mds::MirrorOffer,
     ) -> Result<NewSync> {
-        // The two clocks are never compared: the source only says how old its point is.
+        // Derive the time of the data from our own clock and the age that the source reports, so
+        // that the two sites' clocks need not agree.
         let unix_ms = request.unix_ms.saturating_sub(offer.age_ms);
         let holdings = untrusted::holdings(request)?;
         let mut sync = NewSync {
@@ -565,8 +572,9 @@ impl Secondaries {
         Ok(())
     }
 
-    /// Applies the retention where no sync will: at once after the rules have changed, because the
-    /// site may be too full to sync, and every hour for volumes that have been promoted.
+    /// Deletes expired syncs in the cases where no new sync would trigger that: at once after the
+    /// retention rules have changed, because the site may be too full to sync, and every hour for
+    /// volumes that have been promoted.
     async fn expire_without_syncs(&self) -> Result<()> {
         let settings = self.core.rows::<SecondarySettingsRow>()?;
         let rules = Vec::from_iter(settings.into_iter().map(|(peer, row)| (peer, row.keep)));
@@ -607,8 +615,8 @@ impl Secondaries {
         self.memory.lock().readers.insert(sync, clock::now());
     }
 
-    /// A job of the leader: gives up the syncs, templates and inherited policies that nothing
-    /// needs.
+    /// A periodic job of the leader, which deletes the syncs, templates and inherited policies that
+    /// are no longer needed.
     pub(crate) async fn tidy(&self) -> Result<()> {
         self.expire_without_syncs().await?;
         {

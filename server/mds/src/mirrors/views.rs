@@ -226,8 +226,8 @@ impl MirrorViews {
     /// Builds the catalog that is sent to a peer, which lists only the mirrors with that peer.
     pub(super) async fn catalog(&self, peer: PeerId) -> Result<mds::MirrorCatalog> {
         let mut rows = self.all(&Selection::of_peer(peer)).await?;
-        // Keep the oldest volumes, so that a flood of new ones does not stop their syncs. The peer
-        // reports that the limit is exceeded.
+        // If there are too many mirrors for one catalog, list the oldest volumes, so that a flood
+        // of new ones does not stop their syncs. The peer reports that the limit is exceeded.
         rows.truncate(2 * SENT_MAX as usize);
         let PeerFacts { is_paused, clock, .. } = self.peer_facts(peer)?;
         Ok(self.with_link(peer, |link| {

@@ -32,17 +32,18 @@ use std::time::Duration;
 const APPOINTMENTS_PER_COMMAND: usize = 32;
 /// Exports that nobody waits for get an owner only while fewer than this many are attaching.
 const ATTACHING_MAX: usize = 128;
-/// Each run of the job still appoints owners for this many of them, because the pending attaches
-/// may be stuck.
+/// Even above `ATTACHING_MAX`, each run of the job appoints owners for this many exports that
+/// nobody waits for, because the pending attaches may be stuck.
 const IDLE_PER_ROUND_MIN: usize = 8;
 /// The least time between two hand-overs for balance.
 const BALANCE_INTERVAL: Duration = Duration::from_secs(5);
-/// Trouble shows in the status once it has outlasted a hand-over or a restart.
+/// An export's problem is shown in the status only after this long, so that a normal change of
+/// owner or a gateway restart raises no alarm.
 const TROUBLE_AFTER: Duration = Duration::from_secs(10);
 /// How often a call looks again at what it waits for.
 const WAIT_STEP: Duration = Duration::from_millis(50);
 
-/// A reason for a new ownership period, which has to last for a while.
+/// A reason to give an export a new owner, which has not yet persisted for its time limit.
 struct PendingHandOver {
     from: Option<NvmeOwner>,
     reason: HandOverReason,
@@ -53,7 +54,8 @@ struct PendingHandOver {
     since: Instant,
 }
 
-/// By owner, the sorted revisions of the exports that it is attaching. It keeps that order.
+/// For each gateway, the sorted revisions of the exports that it is attaching. A gateway attaches
+/// its exports in that order.
 struct AttachLines(BTreeMap<NvmeGatewayId, Vec<u64>>);
 
 impl AttachLines {
@@ -85,14 +87,16 @@ impl AttachLines {
 
 struct Trouble {
     problem: Problem,
-    /// A tenant that may have caused it. Only its own status shows it.
+    /// The tenant that may have caused the problem, if any. The problem is then shown only in that
+    /// tenant's status.
     tenant: Option<String>,
     since: Instant,
 }
 
 #[derive(Default)]
 pub(crate) struct OwnersMemory {
-    /// When the job last ran. After a pause, nothing is known to have lasted.
+    /// When the job last ran. After a long gap the timers start again, because a condition may not
+    /// have persisted during the gap.
     looked: Option<Instant>,
     awaited: BTreeMap<NvmeExportId, (Option<NvmeOwner>, Awaited)>,
     pending: BTreeMap<NvmeExportId, PendingHandOver>,
@@ -278,8 +282,9 @@ impl NvmeOwners {
         hand_over(owner.as_ref(), &Vec::from_iter(export.gateways().map(facts)))
     }
 
-    /// Whether the present owner may stay when a successor could not fence the volume's copysets.
-    /// It may if the successor would be no better, and nobody waits for a fence.
+    /// Whether to keep the current owner when a successor could not fence all copysets of the
+    /// volume, and so could not serve. The owner stays if replacing it would gain nothing, unless a
+    /// caller is waiting for a removed host to be fenced.
     fn may_stay(
         &self,
         export: &ExportView<'_>,
@@ -307,7 +312,8 @@ impl NvmeOwners {
         volume.is_some_and(|row| self.takeovers.require_fencing(&row.name, &row).is_ok())
     }
 
-    /// Whether only chunkservers hear the owner.
+    /// Whether the owner's keep-alives reach the chunkservers although its reports do not reach the
+    /// MDS.
     fn is_owner_cut_off(&self, export: &ExportView<'_>) -> bool {
         export.row.owner.is_some_and(|NvmeOwner { gateway, .. }| {
             !export.all.is_up(gateway) && self.runs(export.all, gateway)
@@ -367,7 +373,7 @@ impl NvmeOwners {
         Some((Problem { volumes: vec![row.volume.0], ..kind.about(export.id, text) }, tenant))
     }
 
-    /// For the current caller's status.
+    /// The problems of exports that the current caller's status should show.
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let caller = Caller::current();
         let memory = self.memory.lock();

@@ -163,8 +163,9 @@ impl Failovers {
             let Some(other) = state.replica(id) else { return Ok(state.failover.is_some()) };
             let disk: ChunkserverRow = tx.expect(&other.chunkserver)?;
             let (vitals, silent) = self.live.vitals(other.chunkserver);
-            // A new MDS leader first gives the partner time to ask too, or to show that the
-            // metadata is outdated.
+            // A new MDS leader has not heard from the partner's chunkserver yet. Give it time to
+            // report, because it may also ask to continue alone, or reveal that the metadata is
+            // outdated.
             if vitals.is_none() && silent < SILENCE_MAX {
                 continue;
             }

@@ -10,8 +10,9 @@ use ogee_common::id::{ChunkserverId, CopysetId, ReplicaId};
 use ogee_mds_machine::placement::rows::{CopysetRow, ReplicaRow};
 use ogee_proto::mds;
 
-/// How many bytes a replica that is behind gains by catching up; negative after deletions. `None`
-/// until it and a current replica have been counted since it fell behind.
+/// How many bytes a lagging replica will grow by when it catches up; negative if it has deletions
+/// to apply. `None` until both it and a current replica have reported their sizes since it fell
+/// behind.
 pub(crate) fn growth_bytes(
     live: &Liveness,
     spaces: &Spaces,
@@ -58,7 +59,9 @@ pub(crate) fn add_orders(
             reply.purge_logs.push(mds::PurgeLog { copyset, behind_at: applied(member), upto });
         }
     }
-    // A leader applies every write itself. Guests wait, so this does not queue for the balancer.
+    // A Raft leader must apply every write itself, so a leader on a full disk blocks the copyset
+    // even if the other replicas have room. Order the leadership transfer here instead of leaving
+    // it to the balancer, because guests are waiting.
     if leads && room.0[own].is_full && !room.is_full() {
         let followers = live.replica_facts(&row.replicas[own]).unwrap_or_default().followers;
         let heir = current().find(|(member, room)| {

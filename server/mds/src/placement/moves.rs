@@ -172,9 +172,9 @@ impl Moves {
         Ok(())
     }
 
-    /// Whether the remaining replicas form a majority that has reported good health since the move
-    /// began. The planner cannot know that, because a chunkserver counts as up for some seconds
-    /// after it has died, and after the MDS has started.
+    /// Whether a majority of the copyset, not counting the replica being replaced, has sent healthy
+    /// heartbeats since the move began. The planner's view is not enough, because a chunkserver
+    /// still counts as up for some seconds after it has died, or after the MDS has started.
     fn majority_outlived(&self, id: CopysetId, voters: &[ReplicaRow], moving: &MoveRow) -> bool {
         // Measure the move's age locally, because the date in the row may come from another host's
         // clock.
@@ -238,7 +238,8 @@ impl Moves {
         for copyset in r.copysets.iter().filter(|c| c.leader == id.0).map(|c| c.copyset) {
             let Some(moving) = tx.get::<MoveRow>(&CopysetId(copyset))? else { continue };
             let cancel = moving.state == MoveState::Cancelling;
-            // A replica that does not exist yet cannot answer.
+            // Order the Raft leader to add the new replica only once that replica has been created,
+            // because it could not respond before.
             if moving.added.is_none_or(|added| added.created) || cancel {
                 let row: CopysetRow = tx.expect(&CopysetId(copyset))?;
                 orders.moves.push(mds::MoveOrder {
@@ -259,7 +260,7 @@ impl Moves {
             if is_rebuilt || replica_status(tx, copyset, replica)? == ReplicaStatus::Retired {
                 orders.drop.push(*held);
                 if !tx.has::<CopysetRow>(&copyset)? {
-                    // Its pool was removed.
+                    // The copyset was removed together with its pool.
                     self.live.forget_leader(copyset);
                 }
             } else {
@@ -435,7 +436,7 @@ impl Moves {
         let to = row.target().unwrap_or(ChunkserverId(0));
         let applied = |chunkserver| self.live.applied(id, chunkserver);
         let copy = row.added.map(|added| self.live.copy(to, added.replica)).unwrap_or_default();
-        // The receiver knows better than our estimate.
+        // Prefer the size that the receiving chunkserver reports to our own estimate.
         let bytes = match copy.left_bytes {
             0 => bytes,
             left => copy.copied_bytes.saturating_add(left),
@@ -476,7 +477,8 @@ fn settled(
         });
     };
     if voters == moving.members_after(row).iter().map(|r| r.replica).collect() {
-        // Finish even a cancelled move: the cancellation came too late.
+        // The group has committed the new membership. If the move was being cancelled, the
+        // cancellation came too late, so finish it anyway.
         return Some(Command::FinishMove { copyset, added });
     }
     let gone = !report.learners.contains(&added.0);

@@ -97,7 +97,8 @@ impl PoolRoom {
         self.require(pool, needed_bytes)
     }
 
-    /// The newest bytes of a layer and of its ancestors.
+    /// Estimates the data that a reader of the layer sees, for one replica: the bytes visible at
+    /// the newest seq of the layer and of each of its ancestors.
     fn visible_bytes(&self, tx: &Tx<'_>, id: LayerId) -> Step<u64> {
         let layer: LayerRow = tx.expect(&id)?;
         let chain = layers::ancestry(tx, &layer)?.into_iter().map(|parent| parent.layer);

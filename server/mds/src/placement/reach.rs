@@ -17,12 +17,12 @@ use tokio::runtime::Handle;
 const IDLE_MAX: Duration = Duration::from_secs(5);
 
 struct Probe {
-    /// It monitors one address, until it is dropped.
+    /// The network that probes one chunkserver's address. Dropping it ends the probes.
     network: Network,
     asked: Mutex<Instant>,
 }
 
-/// By address.
+/// The running probes, by chunkserver address.
 #[derive(Default)]
 pub(crate) struct ReachProbes(Mutex<BTreeMap<String, Weak<Probe>>>);
 

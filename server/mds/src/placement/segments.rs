@@ -31,7 +31,8 @@ pub(crate) const LAYOUT_SEGMENTS_MAX: usize = 4096;
 /// How long a call waits for a new segment's seal before the client must retry. Shorter than the
 /// SDK's timeout per attempt.
 const SEAL_TIMEOUT: Duration = Duration::from_millis(1500);
-/// From this many candidates on, a pool's list is reused until the next heartbeats have come.
+/// For a pool with at least this many candidate copysets, the list of candidates is cached until
+/// new heartbeats have arrived, instead of being rebuilt for each segment.
 const CACHED_CANDIDATES_MIN: usize = 256;
 
 const _: () = assert!(VOLUME_BYTES_MAX / SEGMENT_BYTES <= u32::MAX as u64);
@@ -59,7 +60,8 @@ impl Segments {
             if r.epoch != 0 {
                 attach::writes_to(tx, VolumeId(r.volume), AttachEpoch(r.epoch), layer)?;
             } else if r.live {
-                // After a rollback, a live reader must not read the old layer's gaps as zeros.
+                // Refuse a layer that is no longer the volume's head. After a rollback, a reader of
+                // the live volume would otherwise take the old layer's missing segments for zeros.
                 let volume: Option<VolumeRow> = tx.get(&VolumeId(r.volume))?;
                 volume.filter(|v| v.layer == layer).ok_or(CommandRefusal::NoSuchLayer(layer))?;
             }

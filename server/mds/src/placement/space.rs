@@ -44,22 +44,23 @@ const QUESTIONS_MAX: usize = 20_000;
 /// The seq that stands for a volume's head in a space question.
 const HEAD_SEQ: u64 = u64::MAX - 1;
 
-/// The newest, older and unread bytes of a layer.
+/// The bytes of a layer in three classes: visible at its newest seq, visible only to snapshots, and
+/// no longer visible to anybody but not yet freed.
 type LayerBytes = [u64; 3];
 
 /// The last whole report of one chunkserver.
 #[derive(Debug)]
 struct DiskSpace {
-    /// Without its layers.
+    /// The report without its list of layers, which is stored compactly in `layers`.
     report: mds::SpaceReport,
     data_bytes: u64,
     /// For each layer, the distance from the previous id and its [`LayerBytes`], in postcard. That
     /// takes about 7 bytes instead of 32.
     layers: Box<[u8]>,
-    /// When this count first arrived.
+    /// When this report first arrived.
     arrived: Instant,
-    /// When the previous count arrived. This count was made after that time, whatever the disk's
-    /// wall clock says.
+    /// When the previous report arrived. The disk measured this report's values after that time, so
+    /// their age is bounded without trusting the disk's wall clock.
     counted_after: Option<Instant>,
 }
 
@@ -176,7 +177,8 @@ struct SpaceSurvey {
 pub(crate) struct Spaces {
     whole: Mutex<WholeReports>,
     survey: Mutex<SpaceSurvey>,
-    /// From the last pass over all layers.
+    /// The snapshots and heads whose sizes the disks are asked to measure, as found by the last
+    /// pass over all layers.
     questions: Mutex<Option<mds::SpaceQuestions>>,
     /// Reports whose last part has yet to come.
     partial: Mutex<BTreeMap<ChunkserverId, mds::SpaceReport>>,
@@ -362,7 +364,8 @@ impl SpaceAccounts {
             }
             () if snapshots::is_in_trash(tx, id)? => SpaceOwner::Trash(TrashEntry::Snapshot(id)),
             () if gone => SpaceOwner::Trash(TrashEntry::Volume(row.volume)),
-            // Only clones in the trash are left.
+            // The snapshot is kept only by its child layers. If those are clones, they are all in
+            // the trash, so charge the first of them.
             () => match tx.scan::<ChildRow>(&(row.layer, row.seq), None, 1)?.pop() {
                 Some(((.., child), _)) if row.rollbacks == 0 => {
                     SpaceOwner::Trash(TrashEntry::Volume(tx.expect::<LayerRow>(&child)?.volume))

@@ -33,7 +33,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Volumes in one page of a listing, and how many the MDS reads to find them.
+/// The most volumes in one page of a listing. `SEARCHED_MAX` limits how many the MDS reads to fill
+/// that page.
 const LISTED_MAX: usize = 512;
 const SEARCHED_MAX: usize = 8192;
 /// Building the inventory takes at most 1/N of the leader's time.
@@ -128,7 +129,8 @@ fn judge(
     let tracks = || active().flat_map(|policy| &policy.tracks);
     let is_late = |(track, progress): &(Track, PolicyProgressRow)| {
         let last_turn = row.turns.get(track).map_or(0, |turn| turn.run);
-        // While groups wait, the next run cannot begin for any volume.
+        // While groups of the latest run have not started, the next run cannot begin. That delays
+        // every volume, even those that the latest run has already covered.
         let is_held_up = !progress.waiting.is_empty();
         progress.late_run(clock::unix_ms()).is_some_and(|run| {
             last_turn < run.number || (is_held_up && run.number == progress.latest)
@@ -280,7 +282,8 @@ impl Protection {
 
     pub(crate) async fn note_backup(&self, r: mds::NoteBackupRequest) -> Result<Empty> {
         let mut backup = r.backup.unwrap_or_default();
-        // It is only for display, and a long URL must not fail a backup.
+        // Truncate the repository's name instead of refusing it. It is only for display, and a long
+        // URL must not fail a backup.
         let shown = &backup.repository[..backup.repository.floor_char_boundary(NAME_BYTES_MAX)];
         backup.repository = shown.replace(char::is_control, " ");
         let volume = VolumeId(r.volume);

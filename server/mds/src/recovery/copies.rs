@@ -55,7 +55,7 @@ struct FetchedCopy {
 
 #[derive(Debug, Default)]
 struct CopiesState {
-    /// By id.
+    /// The copies that are being fetched, by copy id.
     fetched: HashMap<u64, FetchedCopy>,
     last: Option<Arc<Copy>>,
     /// The number that the caller gave in the request for which `last` was made. It cannot serve as

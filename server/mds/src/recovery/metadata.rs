@@ -6,7 +6,8 @@
 //! ```
 //! The reports exist only in this leader's memory. Invariant: nothing changes before the last
 //! command of [`ogee_mds_machine::recovery`], so after any crash the operator can simply retry.
-//! A recovery neither splits a cluster that runs, nor mixes two (`docs/internals/rivals.md`).
+//! A recovery is refused if it would split a cluster that is still running, or combine the disks of
+//! two clusters (`docs/internals/rivals.md`).
 
 use super::probe;
 use crate::call::convert::count_of;
@@ -560,7 +561,8 @@ fn build(
     let mut tx = Tx::new(&store);
     let RecoveryFindings { changes, unknown } =
         metadata::reconcile(&mut tx, &facts, recoveries, accept_errors, now_unix_ms)?;
-    // The copy may be older than the last recovery.
+    // Record the earlier recoveries that the chunkservers have seen as part of this metadata's
+    // history, because the copy may predate them.
     for part in reports.iter().flatten() {
         adopt(&mut tx, &freshness::from_message(part.seen.as_ref()));
     }

@@ -3,7 +3,7 @@
 //!
 //! - [`copies`]: chunkservers and operators keep copies of the metadata.
 //! - [`metadata`]: such a copy replaces metadata that is lost or outdated.
-//! - [`probe`]: what an operator calls lost must not run.
+//! - [`probe`]: checks that the daemons which an operator declares lost are not running.
 //! - [`salvage`]: a copyset that has lost its majority continues from one replica.
 
 pub(crate) mod copies;

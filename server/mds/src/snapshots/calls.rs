@@ -141,7 +141,8 @@ impl Snapshots {
             return self.volumes.described(convert::changed_volume(done)?);
         }
         if named.is_none() {
-            // Check the name first, to avoid taking a useless snapshot.
+            // Check that the clone's name is free before snapshotting the live volume, so that a
+            // refused clone does not pause the guest for nothing.
             self.refuse_taken(&new_path)?;
         }
         let size_bytes = r.size_bytes;
@@ -355,7 +356,8 @@ impl Snapshots {
             } else if row.attached.is_some() || self.core.read(|tx| is_unfenced(tx, volume))? {
                 self.takeovers.require_fencing(path, &row)?;
             }
-            // By id, because another volume may take the name while this call waits.
+            // Refer to the volume by id, because another volume may take its name while this call
+            // waits.
             let path = id_text(volume.0);
             let ends = row.attached.filter(|_| *detach).map(|a| a.epoch);
             let keep_ms = self.trash.trash_keeps_ms(&path)?;
@@ -391,7 +393,8 @@ impl Snapshots {
 
     async fn settle_snapshot(&self, id: VolumeSnapshotId) -> Result<()> {
         let Some(row) = self.core.row::<SnapshotRow>(&id)? else { return Ok(()) };
-        // An operation that is still taking the snapshot holds this lock.
+        // Skip the snapshot if its volume is locked, because the operation that is taking it may
+        // still be running.
         let Some(_op_guard) = self.ops.try_now(row.volume) else { return Ok(()) };
         let Some(row) = self.core.row::<SnapshotRow>(&id)? else { return Ok(()) };
         if let Some(group) = self.core.read(|tx| snapshots::group_in_progress(tx, id))? {

@@ -131,7 +131,8 @@ impl SnapshotGroups {
         loop {
             self.core.lead().await?;
             self.quiescer.drop_leftovers(turns).await?;
-            // By now the group of an earlier attempt is either confirmed or dropped.
+            // A cached answer means that an earlier attempt of this request was confirmed. Any
+            // unconfirmed attempt has just been dropped.
             if let Some(confirmed) = self.core.answered(request)? {
                 return group(confirmed);
             }
@@ -239,7 +240,8 @@ impl SnapshotGroups {
         self.clients.release(volume, || self.core.current(volume));
     }
 
-    /// Best effort: `leader_tasks` drops the group later if this fails.
+    /// Deletes an unconfirmed group snapshot. If this fails, the leader's background job deletes it
+    /// later.
     async fn drop_group(&self, group: SnapshotGroupId) {
         if let Err(error) = self.core.propose(Command::DropGroup { group }).await {
             tracing::info!(target: "controlpath", %group, error = %error, "a group is left to be dropped later");

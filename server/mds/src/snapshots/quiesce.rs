@@ -166,8 +166,8 @@ impl Quiescer {
             let mut left = BTreeSet::new();
             let mut may_be = false;
             for volume in &volumes {
-                // Fast check: the head counts unconfirmed snapshots. `leader_tasks` cleans up
-                // former heads.
+                // Use the head layer's count of unconfirmed snapshots as a quick test. It misses
+                // those of former heads, but the leader's background job drops their groups.
                 if let Some(row) = tx.get::<VolumeRow>(volume)? {
                     may_be |= tx.expect::<LayerRow>(&row.layer)?.confirming > 0;
                 }

@@ -32,9 +32,9 @@ pub(super) struct Worker {
     pub(super) owner: u64,
     pub(super) kinds: HashSet<i32>,
     pub(super) repositories: HashSet<String>,
-    /// It still works on these, even if their leases have lapsed.
+    /// The tasks that the worker is still running, even if their leases have lapsed.
     pub(super) running: HashSet<u64>,
-    /// It offers one of its last two slots.
+    /// The worker has at most two free slots, which are reserved so that no tenant takes them all.
     pub(super) is_nearly_full: bool,
 }
 
@@ -53,7 +53,7 @@ struct Share {
 struct Class {
     share: Share,
     kind: TaskKind,
-    /// They hydrate volumes that are not attached.
+    /// These tasks hydrate volumes that are not attached, so no guest is waiting for them.
     can_wait: bool,
 }
 
@@ -110,7 +110,7 @@ impl Load<'_> {
     }
 }
 
-/// The lowest goes first.
+/// The order in which classes get a worker: the lowest rank goes first.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     running_in_queue: usize,
@@ -126,7 +126,7 @@ struct Rank {
 pub(crate) struct Queues {
     /// For each stored queue, the last key that was read.
     read_to: HashMap<String, String>,
-    /// Also has tasks that have ended unnoticed.
+    /// The tasks of each class. A task that has ended stays here until a later search notices that.
     classes: BTreeMap<Class, BTreeSet<ServiceTaskId>>,
     /// The tasks that may have an owner.
     started: BTreeMap<ServiceTaskId, Class>,

@@ -57,7 +57,8 @@ struct ProtectedVm {
 
 /// What the MDS knows of the disks that a guest says it has.
 struct GuestDisks {
-    /// Those that its host daemon has attached, if it has all of them.
+    /// The disks' volume ids if the reporting host's daemon has all of them attached, and otherwise
+    /// `None`.
     attached: Option<Vec<VolumeId>>,
     lease: Duration,
     is_lost: bool,
@@ -234,7 +235,8 @@ impl Restarts {
             is_lost: false,
             is_migrating: false,
         };
-        // An error would also fail the reports about the host's other VMs.
+        // Give this guest no lease instead of returning an error, which would also fail the reports
+        // about the host's other VMs.
         if client == 0 || !(1..=DISKS_PER_VM_MAX).contains(&disks.len()) {
             return Ok(unknown);
         }
@@ -246,7 +248,9 @@ impl Restarts {
                 return Ok(unknown);
             };
             let writer = row.attached.as_ref().map(|attached| attached.client);
-            // A recovery of the metadata does not know the client until its daemon has resumed.
+            // A disk that this host does not hold is lost to the guest, unless its attach has
+            // client id 0. A metadata recovery has reconstructed such an attach, and it may turn
+            // out to be this host's.
             let Some(hold) = self.takeovers.hold_of(client, id, &row) else {
                 return Ok(GuestDisks { is_lost: writer != Some(0), ..unknown });
             };
@@ -294,7 +298,8 @@ impl Restarts {
     }
 
     fn choose(&self, id: VolumeId, vm: &ProtectedVm, hosts: &Hosts) -> Result<String, String> {
-        // A host that still reports a guest whose daemon hangs cannot start the VM again.
+        // Exclude the VM's current host unless it is known to have lost the guest. Its daemon may
+        // hang while the old guest still exists, and it could then not start the VM again.
         let stuck = vm.row.placement.as_ref().filter(|it| it.phase != VmPhase::Lost);
         let mut others = hosts.clone();
         others.retain(|name, _| stuck.is_none_or(|placement| placement.host != *name));
@@ -316,8 +321,9 @@ impl Restarts {
             {
                 return Ok(false);
             }
-            // The daemon is gone, although the monitor may be alive. During a start, the attach may
-            // still be that of the previous host.
+            // The checks above have shown that any attached client is gone, so the host's daemon
+            // has failed even if its monitor still reports. This holds only for a running VM:
+            // during a start, the attach may still be that of the previous host.
             has_failed |= row.attached.is_some() && placement.phase == VmPhase::Running;
         }
         Ok(has_failed)

@@ -213,8 +213,9 @@ impl LazyVolumes {
         }
     }
 
-    /// Notifies the writers of this layer and its descendants. This is only an optimization: a
-    /// client that misses it asks the MDS when it finds the backup gone.
+    /// Tells the clients that write to this layer or its descendants that the layer no longer needs
+    /// its backup. This is only an optimization: a client that misses the message asks the MDS when
+    /// it finds the backup gone.
     fn tell_complete(&self, layer: LayerId) {
         for volume in self.core.read(|tx| backups::heads_above(tx, layer)).unwrap_or_default() {
             self.clients.refresh(volume, || self.core.current(volume));

@@ -37,7 +37,8 @@ impl LayerChains {
         *self.memory.0.lock() = page.get(LAYERS_PER_ROUND - 1).map(|(id, _)| *id);
         let mut result = Ok(());
         for (layer, _) in page {
-            // One that fails does not hold up the others.
+            // Continue after an error, so that one layer that cannot be flattened does not block
+            // the others.
             result = result.and(self.flatten_if_due(layer).await);
         }
         result

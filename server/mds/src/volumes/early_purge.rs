@@ -35,8 +35,9 @@ const ITEMS_MAX: usize = 1024;
 pub(super) struct FullDisks {
     /// For each full disk, the time after which its usage must have been measured to be valid.
     since: Mutex<BTreeMap<ChunkserverId, Instant>>,
-    /// For each disk, a limit on the size of foreign files. Above it, they have consumed what the
-    /// last purge freed, so purging more would not help.
+    /// For each disk, the most bytes that other programs' files may take. Above this limit they
+    /// have consumed much of what the last purge freed, so purging more of the trash would not
+    /// help.
     other_bytes_max: Mutex<BTreeMap<ChunkserverId, u64>>,
 }
 

@@ -60,7 +60,8 @@ impl Takeovers {
         Ok(volume)
     }
 
-    /// Adds the next step to a refusal because the volume at `path` is attached.
+    /// If `error` says that the volume at `path` is attached, adds advice that depends on whether
+    /// its client is alive or gone.
     pub(crate) fn blame_client(&self, path: &str, error: CallError) -> CallError {
         if let CallError::Refused(refusal) = &error
             && let CommandRefusal::Attached { by, .. } = &**refusal
@@ -95,7 +96,8 @@ impl Takeovers {
             Some(done) => convert::changed_volume(done)?,
             None => {
                 let (volume, row) = self.core.read(|tx| namespace::volume(tx, &path))?;
-                // If the writer changes after the row was read, the command fails by its epoch.
+                // This read is separate from the one above. That is safe because the command names
+                // the epoch to end, and fails if another client has attached in between.
                 let writer = self.core.read(|tx| access::of(tx, volume))?.writer;
                 let is_meant = |host: &Option<String>| {
                     r.from_host.is_empty() || host.as_ref() == Some(&r.from_host)
@@ -136,7 +138,8 @@ impl Takeovers {
         if self.clients.is_attaching(attached.holder) {
             return Duration::ZERO;
         }
-        // A recovery does not know the client, but its stream has named it.
+        // An attach that a metadata recovery has reconstructed has client id 0. Use the id that the
+        // client gave when it opened its event stream.
         let client = match attached.client {
             0 => self.clients.client(volume).unwrap_or(0),
             known => known,
@@ -149,8 +152,9 @@ impl Takeovers {
         if owner.is_some_and(Owner::is_lasting) { self.takeover_after } else { ATTACH_GRACE }
     }
 
-    /// For how long no leader will take a volume from `client` without being forced to, if that
-    /// client has it attached or is the destination of its migration.
+    /// How much longer `client` is certain to keep the volume, because no MDS leader will take it
+    /// away without force before then. `None` unless that client has the volume attached or is the
+    /// destination of its migration.
     pub(crate) fn hold_of(
         &self,
         client: u64,
@@ -175,8 +179,8 @@ impl Takeovers {
             .is_some_and(|a| self.silence(volume, &a) >= self.takeover_time(a.owner.as_ref())))
     }
 
-    /// The holder of a migration that may be cancelled: by force, or because its destination is
-    /// gone.
+    /// If the volume's live migration may be cancelled, returns the holder id of its destination.
+    /// Cancelling needs `force`, or a destination that has been silent for the takeover time.
     pub(crate) fn may_cancel(&self, row: &VolumeRow, force: bool) -> Option<u64> {
         let record = row.migration.as_ref()?;
         let is_missing =
@@ -186,8 +190,8 @@ impl Takeovers {
         (force || is_gone).then_some(record.holder)
     }
 
-    /// The epoch of the volume's attach, if it has one. Fails unless that may be ended: by force,
-    /// or because its client is gone.
+    /// Returns the epoch of the attach to end, or `None` if the volume is detached. Fails unless
+    /// `force` is set or the attached client has been silent for the takeover time.
     pub(crate) fn may_end(
         &self,
         volume: VolumeId,
@@ -217,8 +221,9 @@ impl Takeovers {
         }
     }
 
-    /// Whether an attach may still be in use although its client asks for the volume with another
-    /// holder. That request may be a delayed old one.
+    /// Whether an existing attach may still be in use. This is checked when the same client asks
+    /// for the volume under another holder id, because that request may be an old, delayed one and
+    /// must not fence a running guest.
     pub(crate) fn is_served(&self, volume: VolumeId, attached: &AttachRow) -> bool {
         let is_held = attached.owner.as_ref().is_some_and(Owner::is_lasting);
         self.clients.is_attaching(attached.holder)
@@ -253,14 +258,17 @@ impl Takeovers {
         Ok(())
     }
 
-    /// Fails if the silence of the volume's clients proves nothing. Unless this leader hears most
-    /// replicas of each copyset, it may be the one that is cut off, while the guest writes on.
+    /// Fails unless this leader gets heartbeats from a majority of each copyset of the volume.
+    /// Otherwise a client's silence does not show that it is dead: the leader itself may be cut off
+    /// from the network in which the guest continues to write.
     pub(crate) fn require_hearing(&self, row: &VolumeRow) -> Result<()> {
         let destination = row.migration.as_ref().map(|record| record.description.clone());
         let Some(by) = destination.or_else(|| row.attached.as_ref().map(AttachRow::holder)) else {
             return Ok(());
         };
-        // When a network returns, chunkservers may be back before the guest's host is.
+        // For a volume with an owner, count only chunkservers that have been up for a while. After
+        // a network outage they may reconnect before the guest's host does, and that host would
+        // wrongly look dead.
         let heard =
             self.live.steady(if row.owner.is_some() { ATTACH_GRACE } else { Duration::ZERO });
         let is_heard = |tx: &Tx<'_>, id| {

@@ -193,7 +193,7 @@ impl Trash {
                 let until_unix_ms = row.map_or(0, |row| expiry_unix_ms(row.retention, now_ms));
                 Ok(mds::Trashed { until_unix_ms, unfenced })
             }
-            // A folder.
+            // The path named an empty folder, which is deleted at once and has no trash entry.
             _ => Ok(mds::Trashed::default()),
         }
     }
