@@ -5,8 +5,9 @@ pub use crate::cursor::Cursor;
 use crate::{Access, Bytes, Config, Extent, Result, Selector};
 use std::io::{IoSlice, IoSliceMut};
 
-/// Inside a task of Tokio, a future that has used up its budget waits for that task to yield,
-/// which a blocked task never does. So it gets no budget.
+/// Blocks the thread until `future` completes. Tokio's cooperative scheduling is turned off for the
+/// future: if the caller is inside a Tokio task, a future that had used up its budget would wait
+/// for that task to yield, which a blocked task never does.
 pub(crate) fn wait<T>(future: impl Future<Output = T>) -> T {
     pollster::block_on(tokio::task::unconstrained(future))
 }

@@ -708,7 +708,8 @@ impl Client {
     }
 }
 
-/// Entries that a listing asks for even if its page is smaller, because filters drop some.
+/// The minimum number of entries that a listing requests from the MDS, even for a smaller page,
+/// because the filters may drop many of them.
 const LISTED_MIN: u32 = 300;
 
 fn trash_ids(kind: TrashKind, id: u64) -> Result<m::PurgeTrashRequest> {

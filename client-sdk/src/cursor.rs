@@ -14,11 +14,11 @@ pub struct Cursor {
     position: u64,
 }
 
-/// What one call can do at the position.
+/// The part of the volume that one `read` or `write` call handles at the current position.
 enum Step {
-    /// So many bytes, which are whole sectors.
+    /// This many bytes of whole sectors, which can be read or written directly.
     Sectors(usize),
-    /// A part of the sector at `offset`, whose content this is.
+    /// The bytes `part` of the sector at `offset`. `sector` holds that sector's current content.
     Part { offset: u64, sector: Vec<u8>, part: Range<usize> },
 }
 

@@ -220,11 +220,14 @@ impl NvmeExportInfo {
         })
     }
 
-    /// The line has no `--hostnqn`: pasted on a second host, that would make it a second writer.
-    /// It continues after a path that fails, also under `set -e`. `nvme connect` fails for a path
-    /// that exists, so the exit code comes from sysfs.
+    /// Builds the shell command that connects a host to all paths of this export. It omits
+    /// `--hostnqn`, because a second host on which the command was pasted would then pose as the
+    /// first and become a second writer. The command continues after a path fails, even under
+    /// `set -e`. Its exit code comes from checking sysfs, because `nvme connect` also fails for a
+    /// path that is already connected.
     fn connect_command(&self, secrets: &m::NvmeSecrets) -> String {
-        // A dead machine holds the line up for minutes, so it comes last.
+        // Connect to gateways that are down last, because each attempt to reach a dead machine
+        // blocks the command for minutes.
         let mut paths = Vec::from_iter(&self.paths);
         paths.sort_by_key(|path| (!path.up, !path.owner));
         let paths: Vec<_> = paths.iter().map(|it| format!("{}:{}", it.address, it.port)).collect();
@@ -244,7 +247,8 @@ impl NvmeExportInfo {
 }
 
 impl SnapshotInfo {
-    /// For Ogee's own programs, before they begin to delete several things.
+    /// Fails if this snapshot is exported over NVMe. Ogee's own programs call it before a deletion
+    /// of several objects, so that the deletion is not refused halfway.
     #[doc(hidden)]
     pub fn check_not_exported(&self) -> Result<()> {
         if self.nvme_export.is_none() {

@@ -6,7 +6,8 @@ use crate::{Client, Error, ErrorKind, Result, Selector, VolumeInfo};
 use ogee_common::name::id_text;
 use ogee_proto::{Work, mds as m};
 
-/// A part of the task's result. The volume's name may be another's by now.
+/// The part of a restore task's result that we need. We use the volume's id, because its name may
+/// belong to another volume by now.
 #[derive(serde::Deserialize)]
 struct RestoreResult {
     volume_id: u64,

@@ -7,7 +7,8 @@ use serde::Serialize;
 use std::time::Duration;
 
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a caller waits for a snapclone to appear.
+/// How long a caller waits for a queued task that no snapclone daemon can run, before it gets
+/// `Unavailable`.
 pub(crate) const UNSERVED_MAX: Duration = Duration::from_secs(60);
 
 /// The progress of a move or a restore.

@@ -102,7 +102,8 @@ impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         let open = Arc::clone(&self.0);
         if open.client.check_process().is_err() {
-            // The parent process still uses the attach.
+            // In the child of a `fork`, do not close the volume, because the parent process still
+            // uses the attach.
             return std::mem::forget(open);
         }
         if open.reservation.lock().is_none() {
@@ -171,7 +172,8 @@ impl Volume {
                 } else {
                     let id = client.volume(name.to_string()).await?.id;
                     reservation = Some(Reservation::take(&client, id, &name)?);
-                    // By id, so that a rename cannot make it open, or steal, another volume.
+                    // Open the volume by id, so that a concurrent rename cannot make this call
+                    // open, or steal, another volume.
                     let by_id =
                         DiskId { cluster: 0, volume: VolumeId(id), snapshot: None }.numbers();
                     ogee_client::Volume::open_with(cluster, &by_id, mode, &client.1).await
@@ -207,7 +209,8 @@ impl Volume {
         self.0.0.device.attach_info().sector_bytes
     }
 
-    /// The shared state, if the volume is open and has this range.
+    /// Checks that the volume is open and that the range is valid for it, and returns the state
+    /// that its handles share.
     fn check(&self, verb: &str, offset: u64, len: u64) -> Result<Arc<OpenVolume>> {
         let open = &self.0.0;
         open.client.check_process()?;

@@ -78,7 +78,7 @@ pub(crate) struct Attachment {
     /// Whether the volume's name referred to different content at the last successful check by
     /// `volume/renew.rs`.
     pub(crate) is_replaced: AtomicBool,
-    /// Keeps the volume in the reports to the MDS.
+    /// Includes the volume in this client's health reports to the MDS for as long as it is `Some`.
     reported: Mutex<Option<Arc<ReportedVolume>>>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -187,7 +187,8 @@ impl Attachment {
         !self.info.is_salvaged(position) && self.descends_from(position)
     }
 
-    /// Whether this content is that of `position`, plus later writes.
+    /// Whether the attached volume or snapshot descends from `position`: its content is the content
+    /// at `position` plus any later writes.
     pub(crate) fn descends_from(&self, position: SnapshotPosition) -> bool {
         if position.layer == self.info.layer && self.info.name.snapshot.is_none() {
             return position.seq < self.admission.seq();

@@ -108,7 +108,7 @@ pub type BlockDigest = Option<[u8; 32]>;
 pub struct Urgency(Arc<AtomicBool>);
 
 impl Urgency {
-    /// Says that a guest waits.
+    /// Records that a guest is now waiting for the block.
     pub fn raise(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -178,7 +178,7 @@ pub(crate) fn can_read(
     opener: Option<&Arc<dyn BackupOpener>>,
     message: &mds::BackupParent,
 ) -> Result<(), UnknownRepository> {
-    // The attach reports a malformed message.
+    // Ignore a malformed message here, because the attach validates it again and reports the error.
     let Ok(parent) = BackupParent::of(message) else { return Ok(()) };
     match opener {
         Some(opener) => opener.open(&parent).map(drop),

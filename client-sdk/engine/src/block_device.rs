@@ -212,7 +212,7 @@ pub trait BlockDevice: Clone + Send + Sync + 'static {
     /// any handle. Front ends rely on this when their client disconnects.
     fn write(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()>;
 
-    /// Like [`BlockDevice::write`], but zeros take space too.
+    /// Like [`BlockDevice::write`], but runs of zeros are stored as data instead of becoming holes.
     fn write_allocated(&self, offset: u64, data: Bytes) -> IoFuture<'_, ()> {
         self.write(offset, data)
     }

@@ -1,4 +1,5 @@
-//! The error of one part of an IO. It becomes an [`IoError`] where the whole IO is known.
+//! The error of one part of an IO. The caller that knows the whole IO's range converts it into an
+//! [`IoError`].
 
 use crate::block_device::{IoError, IoErrorKind};
 use std::error::Error;

@@ -256,7 +256,7 @@ impl GuestDisk {
 
 impl Incoming {
     async fn until(&self, holds: fn(&IncomingState) -> bool) {
-        // The sender is ours, so this cannot fail.
+        // This cannot fail, because `self` owns the channel's sender.
         let _ = self.state.subscribe().wait_for(holds).await;
     }
 
@@ -300,7 +300,8 @@ impl Incoming {
         }
     }
 
-    /// Whether a guest waits for a source that has been silent for the takeover time.
+    /// Whether a guest here is waiting for the migration's source to detach, although the source
+    /// has been silent for so long that the MDS considers it gone.
     async fn waits_in_vain(&self) -> bool {
         let at = self.reader.at();
         let request = FindVolumeRequest { volume: at.info.volume.0, even_if_deleted: false };

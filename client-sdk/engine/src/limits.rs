@@ -18,6 +18,7 @@ pub(crate) const EXTENT_CHUNKS_PARALLEL: usize = 8;
 /// While a volume's writes wait for space in a copyset, one of them is sent again this often.
 pub const SPACE_PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Lowest write limit of a pool move, in bytes per second, at which large writes still pass several
-/// times a second, even if that exceeds the limit. Below it, the gaps between them grow.
+/// A pool move may limit a volume's write rate. At limits down to this many bytes per second,
+/// several large writes still pass each second, even if that exceeds the limit, so that the disk
+/// does not look hung. At lower limits, the gaps between large writes grow.
 pub const SLOWDOWN_GENTLE_MIN: u64 = 256 << 10;

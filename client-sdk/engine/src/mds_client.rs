@@ -37,8 +37,8 @@ const _: () = assert!(MDS_CALL_TIMEOUT.as_millis() > MDS_SLOW_ATTEMPT_TIMEOUT.as
 
 /// Redirects followed without a pause; more means that the group is electing.
 const REDIRECTS_MAX: u32 = 3;
-/// If a caller cancels an attempt after this long, plus the slack of the path, the next call tries
-/// another node.
+/// If a caller cancels an attempt that has run for this long, the MDS node may be hung, so the next
+/// call tries another node. On a slow network path, the path's slack is added.
 const ABANDONED_AFTER: Duration = Duration::from_millis(500);
 
 /// A call to the MDS that failed.
@@ -83,7 +83,7 @@ pub async fn on_behalf_of<T>(principal: Principal, work: impl Future<Output = T>
     PRINCIPAL.scope(principal, work).await
 }
 
-/// What the retries need to know of a [`Method`], without its types.
+/// The properties of a [`Method`] that the retry loop needs, without its request and reply types.
 #[derive(Debug, Clone, Copy)]
 struct Rpc {
     name: &'static str,
@@ -129,8 +129,8 @@ struct NodeAnswers {
     untrusted: BTreeSet<String>,
     /// Whether any node has accepted our certificate.
     is_admitted: bool,
-    /// The latest error from a node that responded. It is more informative than the connection
-    /// error in `silence`.
+    /// The latest error from a node that responded. If the call fails, it is reported in preference
+    /// to the connection error in `silence`, because it is more informative.
     said: Option<String>,
     silence: Option<String>,
 }
@@ -147,9 +147,10 @@ impl NodeAnswers {
             return;
         }
         let io_errors = || causes(status).filter_map(|cause| cause.downcast_ref::<io::Error>());
-        // A server that wants a certificate is noticed only by the first read. h2 0.4.21 passes on
-        // the error of a read as its kind and its text, without its type (findings/h2-*.sh).
-        // Sockets never fail with this kind, and a relay's refusal has no text.
+        // In TLS 1.3, a server's refusal of our certificate shows up only on the first read after
+        // the handshake. h2 0.4.21 keeps only the kind and the text of a read error, not its type
+        // (findings/h2-*.sh). So recognise it as `InvalidData` with a text: sockets never fail with
+        // this kind, and a relay's refusal has no text.
         let is_from_read =
             |e: &io::Error| e.kind() == io::ErrorKind::InvalidData && e.get_ref().is_some();
         if let Some(why) = io_errors().find(|error| is_tls_failure(error) || is_from_read(error)) {
@@ -298,7 +299,8 @@ impl MdsClient {
             metadata.insert(REQUEST_METADATA, digits.parse().expect("hex digits are ASCII"));
         }
         let ask = move |channel, limit| {
-            // Some replies grow with the cluster: the trash, the findings of a recovery.
+            // Do not limit the size of replies, because some grow with the cluster, such as the
+            // list of the trash or the findings of a recovery.
             let stub = MdsStub::new(channel).with_unlimited_replies().with_timeout(limit);
             ask(stub, Request::from_parts(metadata.clone(), Extensions::new(), ()))
         };
@@ -356,7 +358,8 @@ impl MdsClient {
             };
             match verdict {
                 MdsVerdict::Refused(kind) => break kind,
-                // While the MDS is upgraded, another node may know the call.
+                // This node does not support the call, but during a rolling upgrade another node
+                // may.
                 MdsVerdict::Older if older + 1 < self.0.nodes.lock().list.len() => {
                     older += 1;
                     self.advance();
@@ -444,7 +447,7 @@ impl MdsClient {
     }
 }
 
-/// The kind of a refusal, `None` if asking again may help.
+/// Returns the error kind if the MDS has refused the call, or `None` if a retry may help.
 pub(crate) fn refusal(status: &Status) -> Option<MdsErrorKind> {
     match classify(status) {
         MdsVerdict::Refused(kind) => Some(kind),
@@ -472,7 +475,7 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
     std::iter::successors(status.source(), |&e| e.source())
 }
 
-/// What a status means for the call. Pure.
+/// Decides from an attempt's error status whether the call fails or is retried, and on which node.
 fn classify(status: &Status) -> MdsVerdict {
     let text = |key| status.metadata().get(key).and_then(|v| v.to_str().ok());
     let kind = text(ERROR_METADATA).and_then(MdsErrorKind::parse);

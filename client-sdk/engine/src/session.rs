@@ -89,7 +89,8 @@ struct ConnectionSlot {
 
 #[derive(Debug, Default)]
 struct ConnectHistory {
-    /// No new attempt goes to this address before this time.
+    /// After a failed connection attempt: the address, and the time until which further attempts to
+    /// it fail at once.
     quiet: Option<(SocketAddr, Instant)>,
 }
 
@@ -122,7 +123,8 @@ impl Drop for SuspectOnDrop<'_> {
     }
 }
 
-/// The last round of leader discovery; locked during a round.
+/// The state of a session's latest search for one copyset's leader (`path/resolve.rs`). It is
+/// locked during a search.
 #[derive(Debug, Default)]
 pub(crate) struct LastRound {
     pub(crate) ended: Option<Instant>,
@@ -256,8 +258,9 @@ impl ClientSession {
         self.shared.slots.lock().entry(chunkserver).or_default().clone()
     }
 
-    /// The open connection to a target, if there is one. Queue the request on it at once, without
-    /// awaiting anything.
+    /// The open connection to a target, if there is one. The caller must queue its request without
+    /// awaiting anything first. Otherwise the request could go to a connection that has since been
+    /// replaced, which breaks the order of retries.
     pub(crate) fn link(&self, target: &LeaderTarget) -> Option<Connection> {
         self.slot(target.chunkserver).usable(target.addr)
     }
@@ -279,7 +282,8 @@ impl ClientSession {
         let mut attempt = ConnectAttempt { attempts, addr: to.addr, begun: clock::now() };
         let connection = self.connect_next_generation(to).await?;
         *slot.link.lock() = Some(connection.clone());
-        // A successful attempt needs no quiet period.
+        // Reset the start time, because dropping `attempt` blocks new connection attempts for as
+        // long as this one took. That is wanted only after a failure.
         attempt.begun = clock::now();
         Ok(connection)
     }

@@ -19,7 +19,8 @@ use std::time::Duration;
 /// Buckets of a latency histogram. Bucket `i` counts IOs that took `[2^i, 2^(i+1))` microseconds;
 /// the last bucket has no upper bound.
 pub const LATENCY_BUCKETS: usize = ogee_proto::load::LATENCY_BUCKETS;
-/// A request that succeeds after this long shows that a queue moves. A quick one has passed none.
+/// A request that succeeds after at least this long has waited in a queue, and so shows that the
+/// queue is moving. A faster request may never have been queued, so it proves nothing.
 const QUEUED_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,14 +144,15 @@ pub(crate) struct Stats {
     retry_micros: AtomicU64,
     transit_micros: AtomicU64,
     server_micros: AtomicU64,
-    /// By [`Distance`].
+    /// Bytes read, indexed by the [`Distance`] of the chunkserver that served them.
     read_bytes: [AtomicU64; 3],
     pub(crate) follower_misses: AtomicU64,
-    /// The IOs that wait for the cluster, counted by when they began to.
+    /// The number of IOs that are waiting for the cluster, keyed by the time at which they began to
+    /// wait.
     waiting: Mutex<BTreeMap<clock::Instant, u32>>,
     /// When a request last succeeded after a long time in queues.
     queue_moved: Mutex<Option<clock::Instant>>,
-    /// Samples that are running. Without one, `by_leader` is not touched.
+    /// The number of `sample` calls in progress. While it is 0, requests skip updating `by_leader`.
     sampling: AtomicU64,
     by_leader: Mutex<BTreeMap<(CopysetId, ChunkserverId), RequestTimes>>,
 }
@@ -207,7 +209,7 @@ impl Stats {
         self.sampling.fetch_sub(1, Ordering::Relaxed);
         let now = self.snapshot();
         let later = self.by_leader.lock().clone();
-        // A flush only waits for writes, whose time is counted already.
+        // Leave out flushes, because they only wait for writes, whose time is already counted.
         let grown = |of: fn(&OpStats) -> u64| {
             let sum =
                 |s: &VolumeStats| of(&s.read) + of(&s.write) + of(&s.discard) + of(&s.write_zeroes);
@@ -249,14 +251,16 @@ impl Stats {
         self.waiting.lock().keys().next().map(clock::Instant::elapsed)
     }
 
-    /// Takes the time after which a request has succeeded.
+    /// Records that a request has succeeded after taking the time `after`. A slow success shows
+    /// that a long queue is still moving.
     pub(crate) fn note_success(&self, after: Duration) {
         if after >= QUEUED_AFTER {
             *self.queue_moved.lock() = Some(clock::now());
         }
     }
 
-    /// Whether a request has left a long queue within that time.
+    /// Whether a request that had been queued for long has succeeded in the last `within`. If so,
+    /// the volume is slow rather than stalled.
     pub(crate) fn has_queue_moved(&self, within: Duration) -> bool {
         self.queue_moved.lock().is_some_and(|at| at.elapsed() < within)
     }

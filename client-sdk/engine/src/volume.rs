@@ -99,7 +99,8 @@ impl BlockDevice for Volume {
                 };
                 let data = &data;
                 self.following(|now| async move {
-                    // Waits while a snapshot pauses writes. Quiesce and detach wait for the permit.
+                    // Wait while a snapshot has paused writes. The permit counts this write as in
+                    // flight, so that a later snapshot or detach waits for it.
                     let permit = now.at.admission.enter_write().await?;
                     // Waits for earlier overlapping writes, so that their retries cannot undo this
                     // one.
@@ -166,7 +167,8 @@ impl BlockDevice for Volume {
     fn flush(&self) -> IoFuture<'_, ()> {
         Box::pin(async move {
             let io = self.following(|now| async move {
-                // Settling sends requests, so a detach must wait for it.
+                // Count the flush as IO in flight, so that a detach waits for the requests that it
+                // sends.
                 let _permit = now.at.admission.enter_read()?;
                 now.path().settle_abandoned().await
             });
@@ -215,7 +217,8 @@ impl BlockDevice for Volume {
         if may_be_renewed { self.at.info.lineage } else { 0 }
     }
 
-    /// Applies only to a live volume that is open read-only.
+    /// Reopens the volume if its content was replaced, for example by a rollback. This applies only
+    /// to a live volume that is open read-only.
     fn renewed(&self) -> BoxFuture<'_, Option<Self>> {
         Box::pin(async move {
             if !self.at.is_read_only() || self.at.info.name.snapshot.is_some() {
@@ -465,7 +468,8 @@ impl Volume {
         }
     }
 
-    /// Combines the attach of `granted` with this handle's connections and serial.
+    /// Returns a handle that does its IO through the attach of `granted`, but keeps this handle's
+    /// connections and serial.
     pub(crate) fn with_attach_of(&self, granted: &Self) -> Self {
         Self { session: self.session.clone(), serial: self.serial.clone(), ..granted.clone() }
     }
@@ -507,7 +511,8 @@ impl Volume {
         })
     }
 
-    /// Runs `io` on [`Self::now`], and again if a pool move has made it fail.
+    /// Runs `io` on the volume's current attachment. If it fails because the volume is moving or
+    /// has moved to another pool, runs it again on the attachment that is current then.
     async fn following<'a, T, F>(&'a self, io: impl Fn(Cow<'a, Self>) -> F) -> Result<T, IoFailure>
     where
         F: Future<Output = Result<T, IoFailure>>,

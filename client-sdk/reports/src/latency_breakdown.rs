@@ -37,10 +37,12 @@ pub enum DelayCause {
     Disk(u32),
 }
 
-/// A request passes an event loop twice.
+/// How often a request waits for a process's event loop: once on its way in, and once for the
+/// reply.
 const PASSES: u64 = 2;
 
-/// The percentage of `micros`, spent by `requests`, that a late event loop explains.
+/// Estimates what percentage of `micros`, the total time of `requests` requests, was spent waiting
+/// for an event loop that ran late.
 fn lag_percent(lag: LoopLag, requests: u64, micros: u64) -> u64 {
     let by_delay = 100 * PASSES * requests * lag.mean_micros() / micros.max(1);
     by_delay.min(PASSES * lag.late_percent()).min(100)
@@ -50,7 +52,8 @@ fn flush_micros(load: &DiskLoad) -> u64 {
     load.flush_micros / load.flushes.max(1)
 }
 
-/// Whether packets to several hosts all meet about the same queue.
+/// Whether the client's own link is the bottleneck, which shows as a similar queueing delay on the
+/// paths to all hosts.
 fn is_link_full(client: &ClientSample) -> bool {
     let queues = || client.link_queue_micros.values();
     let Some((least, most)) = queues().min().zip(queues().max()) else { return false };
@@ -78,7 +81,9 @@ impl DelayLedger<'_> {
         micros - micros * percent / 100
     }
 
-    /// The replicas whose answer completes the majority. Those of similar speed take turns.
+    /// Returns the replicas that determine a write's latency, with their load. That is the replica
+    /// of median speed, whose answer completes the majority, and any replica of similar speed,
+    /// because those take turns in that position.
     fn deciding(&self, copyset: u32) -> Option<Vec<(u32, DiskLoad)>> {
         let replicas = &self.sample.copysets.iter().find(|c| c.id == copyset)?.replicas;
         let loads =
@@ -105,7 +110,8 @@ impl DelayLedger<'_> {
         let transit = self.take(DelayCause::ClientHost, stalled, transit);
         let network = DelayCause::Network(leader);
         self.add(if self.is_client_link_full { DelayCause::ClientLink } else { network }, transit);
-        // There a read waits for a lease, or for entries that are being sent again.
+        // If the leader is behind a lossy link, blame the network rather than its disk for the read
+        // time. Its reads then wait for a lease, or for log entries that are being sent again.
         let is_lossy = self.sample.behind_lossy_links.contains(&leader);
         self.add(if is_lossy { network } else { DelayCause::Disk(leader) }, read);
         let Some(deciding) = self.deciding(times.copyset) else {
@@ -134,7 +140,8 @@ pub fn latency_breakdown(sample: &IoSample, client: &ClientSample) -> Vec<(Delay
     let limits = client.limit_micros.min(client.io_micros);
     let rest = client.io_micros - limits;
     let attributed = ledger.micros.values().sum::<u64>();
-    // The requests of a large IO overlap.
+    // Scale the causes to fit the measured IO time. Their sum may exceed it, because the requests
+    // of a large IO run concurrently.
     let explained = if attributed > 0 { rest.min(attributed + client.queue_micros) } else { 0 };
     for micros in ledger.micros.values_mut().filter(|_| attributed > 0) {
         let scaled = u128::from(*micros) * u128::from(explained) / u128::from(attributed);

@@ -53,7 +53,8 @@ impl MovesView {
     }
 }
 
-/// What to tell an operator if so many replicas wait in vain.
+/// The warning for an operator if `replicas` replicas must move but no disk can take them. `None`
+/// if there are none.
 pub fn stranded_warning(replicas: u32) -> Option<String> {
     let plural = if replicas == 1 { "" } else { "s" };
     (replicas > 0).then(|| {

@@ -61,7 +61,9 @@ pub struct AffectedVolume {
     pub client_gone: bool,
 }
 
-/// `troubled` maps copysets to indexes of [`STATES`], and `of_client` is such an index.
+/// Describes how a volume is affected, or returns `None` if it is not. `troubled` gives the state
+/// of each troubled copyset, and `of_client` the problem of the volume's client, both as indexes
+/// into [`STATES`].
 async fn affected(
     mds: &MdsClient,
     volume: VolumeInfo,
@@ -109,7 +111,7 @@ pub fn list(cluster: &Cluster) -> BoxFuture<'_, Result<Vec<AffectedVolume>, Erro
         let mut of_clients: HashMap<u64, usize> = HashMap::new();
         for problem in mds.cluster_status().await.map_err(failed)?.problems {
             let Some(state) = rank(Trouble::Problem(problem.kind())) else { continue };
-            // The worst comes first.
+            // The MDS lists the worst problems first, so keep the first one found for each volume.
             for volume in problem.volumes {
                 of_clients.entry(volume).or_insert(state);
             }

@@ -137,7 +137,8 @@ struct StatusCounts {
 }
 
 impl StatusView {
-    /// Queries the MDS. If its leader is new, waits until all have reported or are overdue.
+    /// Queries the MDS. If its leader is new, waits until all expected reports have reached it or
+    /// are overdue, so that healthy daemons are not shown as down.
     pub fn ask(mds: &MdsClient) -> BoxFuture<'_, Result<Self, MdsCallError>> {
         Box::pin(async move {
             let mut status = mds.cluster_status().await?;

@@ -73,7 +73,7 @@ impl Usage {
         })
     }
 
-    /// Asks for the loads only. Idle volumes cost nothing.
+    /// Refreshes the IO loads, but not the space figures. The reply leaves out idle volumes.
     pub async fn refresh_loads(&mut self, mds: &MdsClient) -> Result<(), MdsCallError> {
         let mut loads = HashMap::new();
         let mut next = Some(0);
@@ -86,7 +86,7 @@ impl Usage {
         Ok(())
     }
 
-    /// Zeros for an unknown volume.
+    /// The usage of one volume. All figures are zero for an unknown volume.
     pub fn of(&self, volume: u64) -> UsageView {
         self.of_all(&[volume])
     }

@@ -12,7 +12,8 @@ const SHOWN_PERCENT: u64 = 3;
 /// A cause stands out if it delays the average IO this much, and has this share of its time.
 const NOTABLE_MICROS: u64 = 1000;
 const NOTABLE_PERCENT: u64 = 40;
-/// A loss of 1 % delays the average IO at least this much.
+/// The least time, in microseconds, that a packet loss of 1 % adds to the average IO. Packet loss
+/// is not blamed for shorter delays.
 const LOSS_MICROS: u64 = 2000;
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -67,7 +68,8 @@ fn copy_rate(chunkserver: &m::Chunkserver) -> u64 {
 fn advice(cause: DelayCause, sample: &m::IoSample, volume: &m::Volume) -> String {
     let copies = |id| sample.chunkservers.iter().any(|c| c.id == id && copy_rate(c) > 0);
     match cause {
-        // A drain would only add to the copying.
+        // Do not advise draining a chunkserver that is slow because it copies replicas. A drain
+        // would only add to the copying.
         DelayCause::Disk(id) | DelayCause::Host(id) if copies(id) => {
             "It is copying replicas; ask again when that has ended: ogee cluster moves".to_owned()
         }
@@ -172,14 +174,16 @@ impl WhyView {
         view
     }
 
-    /// A loss spreads its delay over transit, replication and retries, so these count together.
+    /// Names packet loss as the cause if it explains enough of the latency. Lost packets delay
+    /// transit, replication and retries, so the times of these three causes are added up.
     fn add_packet_loss(&mut self, sample: &m::IoSample, volume: &m::Volume) {
         use DelayCause::{Network, Replication, Retries};
         let in_pool = sample.copysets.iter().filter(|copyset| copyset.pool == volume.pool);
         let mut replicas = in_pool.flat_map(|copyset| &copyset.replicas);
         let hits_pool = replicas.any(|r| sample.behind_lossy_links.contains(&r.chunkserver));
         let behind = &sample.behind_lossy_links;
-        // Otherwise a write finds a majority without the lossy link.
+        // While a chunkserver is down, a write may need every remaining replica. If all are up, it
+        // can reach a majority without the lossy link.
         let needs_all = sample.chunkservers.iter().any(|c| c.state() != m::ChunkserverState::Up);
         let on_links = self.causes.iter().filter(|c| match c.cause {
             Network(id) => behind.is_empty() || behind.contains(&id) || c.micros >= LOSS_MICROS,
@@ -207,7 +211,9 @@ impl WhyView {
         }
     }
 
-    /// Adds what the health model knows. An IO that waits is in no sample, so this comes first.
+    /// Adds the cluster's known problems that affect this volume. They take precedence over the
+    /// measured causes, because a stalled IO never completes and so is missing from the
+    /// measurements.
     fn add_problems(&mut self, sample: &m::IoSample, volume: &m::Volume) {
         let is_own = |problem: &m::Problem| problem.volumes.contains(&volume.id);
         let pool_has =
@@ -222,11 +228,12 @@ impl WhyView {
             |p: &m::Problem| p.kind() == m::ProblemKind::DataLost || !p.unreadable.is_empty();
         let losses = sample.problems.iter().filter(|p| is_loss(p) && is_own(p));
         self.notes.extend(losses.map(|problem| problem.text.clone()));
-        // A link cannot be the reason for these.
+        // If the IO limits or a slow disk explain the latency, do not blame a broken link.
         let is_explained = matches!(self.culprit, Some(DelayCause::Limits | DelayCause::Disk(_)));
         let causes: Vec<&m::Problem> = sample.problems.iter().filter(is_cause).collect();
         let has = |kind| sample.problems.iter().any(|p| p.kind() == kind && is_own(p));
-        // A client on a slow path takes longer to call it a stall.
+        // A client on a slow network path takes longer to report a stall. So also treat slow IO as
+        // stalled if a copyset of the pool has stopped.
         let is_stalled = has(m::ProblemKind::IoWaits)
             || (has(m::ProblemKind::IoSlow) && pool_has(m::CopysetState::Stopped));
         let main = causes
@@ -244,7 +251,8 @@ impl WhyView {
         self.culprit = None;
     }
 
-    /// Names one chunkserver only if it has most of the time of its kind of cause.
+    /// Returns the verdict as a sentence. It blames a single chunkserver only if that chunkserver
+    /// accounts for most of the time of its kind of cause, such as disk time.
     fn conclude(&mut self, sample: &m::IoSample, volume: &m::Volume) -> String {
         let of_kind = |first: &CauseView| -> u64 {
             let same =

@@ -32,7 +32,8 @@ pub(crate) struct AbandonedAttempts {
 pub(crate) struct AbandonedWrites(Mutex<BTreeMap<(CopysetId, SessionId), Arc<AbandonedAttempts>>>);
 
 impl AbandonedWrites {
-    /// Records that an attempt with `seq` may still land.
+    /// Records that an abandoned write attempt, which `session` sent with `seq`, may still be
+    /// applied by `copyset`.
     pub(crate) fn add(&self, copyset: CopysetId, session: &Arc<ClientSession>, seq: VolumeSeq) {
         let mut all = self.0.lock();
         let key = (copyset, session.id());
@@ -46,12 +47,12 @@ impl AbandonedWrites {
         self.0.lock().range(keys).map(|(_, attempts)| attempts.clone()).collect()
     }
 
-    /// The copysets in which a write may still land.
+    /// The copysets that may still apply an abandoned write.
     pub(crate) fn copysets(&self) -> BTreeSet<CopysetId> {
         self.0.lock().keys().map(|(copyset, _)| *copyset).collect()
     }
 
-    /// Whether a write may still land with `seq` or a higher one.
+    /// Whether an abandoned write that carries `seq` or a higher seq may still be applied.
     pub(crate) fn may_land_with(&self, seq: VolumeSeq) -> bool {
         self.0.lock().values().any(|attempts| attempts.seq >= seq)
     }

@@ -70,18 +70,20 @@ struct AdmissionState {
     holds: usize,
     /// Number of writes that have no final outcome.
     inflight: usize,
-    /// Number of tasks waiting for writes to end. At 0, the wakeup is skipped.
+    /// Number of tasks that wait for writes to end. While it is 0, a write that ends notifies
+    /// nobody.
     watchers: usize,
 }
 
 /// Whether a quiesce may be acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DrainOutcome {
-    /// From now on only the MDS can release the quiesce.
+    /// All writes have drained, so acknowledge the quiesce. From now on only the MDS can release
+    /// it.
     Yes,
-    /// An abandoned write may still land.
+    /// Do not acknowledge, because an abandoned write may still be applied with the current seq.
     Never,
-    /// The quiesce is over, or another one took its place.
+    /// The quiesce has been released or replaced, so there is nothing to acknowledge.
     Over,
 }
 
@@ -118,8 +120,9 @@ impl Admission {
         VolumeSeq(self.seq.load(Ordering::SeqCst))
     }
 
-    /// The minimum seq with which a copyset must be opened before it gets any other request.
-    /// Exceeds [`Admission::seq`] only briefly.
+    /// The minimum seq with which this client must have opened the layer on a copyset (OpenLayer)
+    /// before it sends that copyset any other request. The copyset then refuses delayed writes from
+    /// before the last snapshot. The floor exceeds [`Admission::seq`] only briefly.
     pub(crate) fn floor(&self) -> VolumeSeq {
         VolumeSeq(self.floor.load(Ordering::SeqCst))
     }
@@ -307,11 +310,13 @@ impl Admission {
     /// Applies the state from the MDS: writes carry `seq` from now on, and any quiesce ends.
     pub(crate) fn release(&self, seq: VolumeSeq) {
         let mut state = self.state.lock();
-        // Raise the seq before ending the quiesce, so that no write starts with the old seq.
+        // Raise the seq before ending the quiesce. Otherwise a new write could start with the old
+        // seq, and change the snapshot that was just taken.
         if state.quiesce.is_some_and(|quiesce| quiesce.acknowledged) {
             let is_drained = state.inflight == 0 || sim::injected(InjectedBug::EarlyQuiesceAck);
             assert!(is_drained, "no write is in flight during an acknowledged quiesce");
-            // No write with the old seq is in flight, so the floor need not be raised.
+            // No write with the old seq is in flight, so the floor can stay where it is, and the
+            // copysets need not be reopened.
             self.seq.fetch_max(seq.0, Ordering::SeqCst);
         } else {
             self.raise_seq(seq);
@@ -365,7 +370,7 @@ const fn ended(lifecycle: u8) -> IoErrorKind {
     }
 }
 
-/// A write between its start and its final outcome.
+/// Counts one write as in flight until it is dropped. A quiesce or a detach waits for all permits.
 #[derive(Debug)]
 pub(crate) struct WritePermit<'a> {
     admission: &'a Admission,
@@ -415,7 +420,7 @@ pub(crate) struct UnsettledAttempts<'a> {
     admission: &'a Admission,
     session: &'a Arc<ClientSession>,
     copyset: CopysetId,
-    /// Highest seq of such attempts; 0 if none.
+    /// The highest seq among the attempts with an unknown outcome; 0 if there are none.
     seq: VolumeSeq,
 }
 

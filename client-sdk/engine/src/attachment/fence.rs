@@ -21,9 +21,9 @@ use tokio::sync::MutexGuard;
 pub(crate) struct Fence {
     /// Number of the last successful OpenLayer request, or 0 if the layer must be opened (again).
     round: AtomicU64,
-    /// A lower bound for the seq that this OpenLayer carried.
+    /// The last successful OpenLayer request carried this seq or a higher one.
     seq: AtomicU64,
-    /// Held while opening.
+    /// Held while an OpenLayer request is in flight, so that concurrent IOs share one request.
     pub(crate) opening: tokio::sync::Mutex<Openings>,
 }
 
@@ -51,7 +51,8 @@ impl Fence {
         *count
     }
 
-    /// Marks the layer as not open, unless it was reopened after `round`.
+    /// Marks the layer as not open, so that the next IO sends OpenLayer again. Does nothing if an
+    /// OpenLayer later than number `round` has succeeded meanwhile.
     pub(crate) fn invalidate(&self, round: u64) {
         // An error means that the layer has already been reopened.
         let _ = self.round.compare_exchange(round, 0, Ordering::AcqRel, Ordering::Acquire);

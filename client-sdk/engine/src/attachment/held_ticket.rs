@@ -4,7 +4,8 @@ use bytes::Bytes;
 use ogee_proto::access::{SealedExtension, TicketExtension};
 use parking_lot::Mutex;
 
-/// A sealed ticket and its extensions. A hydrator's ticket is empty until it has asked the MDS for
+/// The ticket from the MDS, and the extensions that let it cover a higher seq or a larger size. The
+/// hydrator of a lazy restore has no attach, so its ticket is empty until it has asked the MDS for
 /// one.
 #[derive(Debug, Default)]
 pub(crate) struct HeldTicket {

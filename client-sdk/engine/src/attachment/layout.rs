@@ -64,7 +64,8 @@ pub(crate) enum LayoutLookup {
 pub(crate) struct LayoutQuery(u64);
 
 impl LayoutQuery {
-    /// As the oldest trusted query, this accepts an absence of any age.
+    /// The lowest query number. Passing it as `oldest` to a lookup accepts a cached "not placed"
+    /// result of any age.
     pub(crate) const FIRST: Self = Self(0);
 }
 
@@ -130,7 +131,9 @@ impl LayoutCache {
         placed(&0).or_else(|| segments.keys().filter_map(placed).min())
     }
 
-    /// The oldest query whose "not placed" results an IO that begins now may trust.
+    /// Returns the number of the oldest MDS query whose "not placed" results are valid for an IO
+    /// that begins now. A reader of a live volume cannot use older results, because the writer may
+    /// have placed the segment since.
     pub(crate) fn oldest_trusted(&self) -> LayoutQuery {
         match self.live {
             Some(_) => LayoutQuery(self.next_query.load(Ordering::SeqCst)),
@@ -256,7 +259,8 @@ impl LayoutCache {
         found.into_iter().map(CopysetId).collect()
     }
 
-    /// Stores the reply to a query. Segments of `range` not in `placed` are absent.
+    /// Stores the MDS's reply to a query. Segments of `range` that are not in `placed` are cached
+    /// as unplaced.
     fn merge(&self, range: Range<u32>, placed: Vec<(u32, Placement)>, query: LayoutQuery) {
         let mut segments = self.segments.write();
         for index in range {

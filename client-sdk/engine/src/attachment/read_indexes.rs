@@ -36,10 +36,10 @@ struct RecentWrite {
 #[derive(Debug, Default)]
 struct CopysetIndexes {
     term: Term,
-    /// Every read needs this index.
+    /// The log index that a follower must have applied before it serves any read of this copyset.
     base: u64,
-    /// The leader's applied index when it was last asked. Until the leader has been asked, `base`
-    /// may not cover earlier writes.
+    /// The leader's applied index when this client last asked for it. While it is `None`, `base`
+    /// may be too low to cover earlier writes, so followers must not serve reads.
     applied: Option<u64>,
     recent: VecDeque<RecentWrite>,
 }

@@ -16,14 +16,15 @@ use std::num::NonZeroU64;
 pub enum OpenMode {
     /// Read and write; raises the fence against every earlier writer.
     ReadWrite {
-        /// Take it from another client that has it attached.
+        /// Whether to take the volume even if another client has it attached, which fences that
+        /// client.
         steal: bool,
     },
     /// Read and write, as the same holder as an earlier attach. The MDS refuses (`attached`,
     /// `fenced`) unless that holder still has the volume.
     Resume,
-    /// Like `Resume`, but it also ends a migration to this holder, and fences its source. See
-    /// [`crate::Volume::begin_migration`].
+    /// Like `Resume`, but also completes a live migration to this holder, and fences the
+    /// migration's source. See [`crate::Volume::begin_migration`].
     TakeOver,
     /// Read a snapshot, or the live volume while others may write it.
     ReadOnly,
@@ -87,14 +88,15 @@ pub enum OpenError {
         /// The repository.
         source: UnknownRepository,
     },
-    /// The volume is encrypted, and its key is missing or wrong. Nobody was fenced.
+    /// The volume is encrypted, and its key is missing or wrong. The volume's current writer, if
+    /// any, keeps its attach.
     #[error("{volume} is encrypted with key {key}")]
     NeedsKey {
         /// The requested name.
         volume: String,
         /// The name and the fingerprint of the wrapping key.
         key: String,
-        /// What is wrong with it.
+        /// Why the key is unusable.
         source: KeyError,
     },
     /// The MDS returned an invalid grant. No IO was sent.

@@ -24,7 +24,8 @@ use tokio::sync::oneshot;
 struct OrderedWrite {
     range: Range<u64>,
     blocks_reads: bool,
-    /// Dropped together with this entry, which wakes the receivers.
+    /// One sender for each IO that waits for this write. Removing the entry drops the senders,
+    /// which wakes those IOs.
     waiters: Vec<oneshot::Sender<()>>,
 }
 
@@ -101,7 +102,8 @@ impl WriteOrder {
         }
     }
 
-    /// If an earlier write `blocks`, returns a receiver that completes when that write ends.
+    /// If `blocks` returns true for a queued write, returns a receiver that completes when that
+    /// write ends.
     fn earlier(
         &self,
         number: u64,

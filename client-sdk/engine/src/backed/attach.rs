@@ -36,7 +36,8 @@ pub(crate) async fn check_before_attach(
 ) -> OpenResult<()> {
     let opener = cluster.0.config.backups.as_ref();
     if opener.is_none() {
-        // The MDS never grants such a volume to a client without repositories.
+        // Nothing to check: this client has no repositories, so the MDS refuses it any volume that
+        // still needs a backup.
         return Ok(());
     }
     let found = match number {
@@ -84,7 +85,8 @@ pub(crate) fn of(
     let mut layers = std::iter::once(grant.layer).chain(grant.ancestry.iter().map(|a| a.layer));
     let above = layers.position(|layer| layer == parent.layer.0);
     let hidden = HiddenParent::of(&grant.ancestry[above.ok_or_else(|| bad("backup layer"))?..]);
-    // A client without repositories says so when it attaches, so the MDS must not grant this.
+    // A client without repositories tells the MDS so when it attaches. A grant that names a backup
+    // is therefore invalid for such a client.
     let opener = cluster.0.config.backups.as_ref().ok_or_else(|| bad("backup"))?;
     let no_access = |source| OpenError::NoRepository { volume: name.to_owned(), source };
     let source = opener.open(&parent).map_err(no_access)?;

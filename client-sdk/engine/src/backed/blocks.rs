@@ -61,8 +61,9 @@ pub(crate) async fn read_block(
     }
 }
 
-/// Whether page number `page` of `content` differs from the same page of `shown`, the data read
-/// from the cluster. True if `shown` is `None`.
+/// Whether page number `page` of the backup block `content` differs from the same page of `shown`,
+/// the data read from the cluster. True if `shown` is `None`, which means that the cluster's data
+/// is damaged.
 pub(crate) fn differs(content: &[u8], shown: Option<&[u8]>, page: usize) -> bool {
     shown.is_none_or(|shown| shown.chunks(PAGE).nth(page) != content.chunks(PAGE).nth(page))
 }

@@ -144,8 +144,9 @@ impl ChunkDevice for BackedDevice<'_> {
         chunk: ChunkIndex,
         since: Option<SnapshotPosition>,
     ) -> Result<PageMapReply> {
-        // Check before fetching the map. If the layer became complete after the fetch, the map's
-        // holes would hide the pages copied up in between.
+        // Check whether the backup is still needed before fetching the map, not afterwards. If the
+        // restore completed between the two steps, the pages copied up meanwhile would be reported
+        // as holes, and a caller would skip their data.
         if self.reaches(chunk, 0) {
             let mut map = self.present_map(copyset, chunk, since).await?;
             if self.add_backup_pages(chunk, &mut map).await? != BackupAnswer::Complete {
@@ -161,8 +162,9 @@ impl<'a> BackedDevice<'a> {
         Self { plain: DataPath { is_backed: true, ..plain }, backup }
     }
 
-    /// Whether every block in a span of a lazy clone is settled, so that the plain device alone
-    /// returns the right content.
+    /// Whether every backup block in a span of a lazy clone is *settled*: all pages in which the
+    /// backup differs from the parent have been copied up. The plain device alone then returns the
+    /// right content.
     fn is_settled(&self, span: &ChunkSpan) -> bool {
         let block_of =
             |offset: u32| self.backup.parent.block_of(chunk_start(span.chunk) + u64::from(offset));
@@ -179,7 +181,8 @@ impl<'a> BackedDevice<'a> {
         self.plain.read_sparse(copyset, span, hidden).await
     }
 
-    /// A page map in which the missing pages are holes.
+    /// Returns the chunk's page map, with the pages that the lazy layer does not have yet reported
+    /// as holes.
     async fn present_map(
         &self,
         copyset: CopysetId,
@@ -189,7 +192,8 @@ impl<'a> BackedDevice<'a> {
         let Some(hidden) = &self.backup.hidden else {
             return self.plain.page_map(copyset, chunk, since).await;
         };
-        // The pages that have changed since the parent are exactly the present ones.
+        // A page is present in the lazy clone exactly if it has changed since the parent's
+        // position, so ask for those changes.
         let map = self.plain.page_map(copyset, chunk, Some(hidden.position)).await?;
         let present = map.changed.ok_or(IoErrorKind::InvalidInput)?;
         let mut hidden_layers = self.plain.at.chain.iter().rev().take(hidden.layers.into());

@@ -43,7 +43,8 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-/// Blocks that wait to be copied up by an open volume; more are left to the hydrator.
+/// Maximum number of blocks that an open volume queues for copy-up. Further blocks are left to the
+/// hydrator, which copies the whole backup in the background.
 const LAZY_OFFERS_MAX: usize = 256;
 /// Number of offered blocks that a volume remembers. At this limit the set is cleared, so some
 /// blocks may be copied up twice.
@@ -56,7 +57,7 @@ const LAZY_ASK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The content of a block; `None`: zeros.
 pub(crate) type Block = Option<Bytes>;
 
-/// An answer from the backup, unless the backup is no longer needed.
+/// The result of asking the backup for something, or the news that the restore is complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BackupAnswer<T> {
     Held(T),
@@ -90,7 +91,8 @@ pub(crate) struct LazyBackup {
     repository: Arc<str>,
     pub(crate) ahead: PrefetchHints,
     offers: mpsc::Sender<u64>,
-    /// Blocks that were copied up from here, or are about to be.
+    /// The blocks that this attach has copied up or queued for copy-up, so that it does not repeat
+    /// them.
     offered: Mutex<HashSet<u64>>,
     /// Set when the MDS reports that the layer is complete; never cleared.
     complete: AtomicBool,
@@ -127,12 +129,13 @@ impl LazyBackup {
         (Arc::new(backup), taken)
     }
 
-    /// Whether the page with this byte of the volume may be in the backup and nowhere else.
+    /// Whether the page that contains byte `offset` of the volume may exist only in the backup.
     pub(crate) fn reaches(&self, offset: u64) -> bool {
         offset < self.parent.size_bytes.next_multiple_of(PAGE_BYTES.into()) && !self.is_complete()
     }
 
-    /// Records that the lazy layer's parent needs no backup. Blocks can be settled from now on.
+    /// Records that the lazy layer's parent no longer depends on a backup. Its content is now
+    /// final, so backup blocks can be compared with it (`hidden_parent.rs`).
     pub(crate) fn complete_parent(&self) {
         if self.hidden.as_ref().is_some_and(HiddenParent::complete) {
             self.offered.lock().clear();
@@ -294,8 +297,9 @@ impl LazyBackup {
             };
             let BackupParent { repository, backup, .. } = &self.parent;
             let is_damaged = error.kind == BackupErrorKind::Damaged;
-            // The backup may look damaged because it was collected after the layer became complete.
-            // Only an MDS reply newer than the failure rules that out.
+            // Once the restore is complete the backup may be deleted, and would then look damaged.
+            // So before reporting damage, require an MDS reply that is newer than the failure and
+            // says that the backup is still needed.
             let since = if is_damaged { clock::now() } else { clock::now() - LAZY_ASK_EVERY };
             let status = Box::pin(self.restore_status(at, since)).await?;
             if status == RestoreStatus::Complete {
@@ -326,7 +330,8 @@ impl LazyBackup {
                 at.cluster.backlog.note_progress();
                 *self.silent_since.lock() = None;
             } else {
-                // The repository may also hang in the middle of an answer.
+                // No data has arrived since the last check. Count that as silence even if earlier
+                // data did arrive, because the repository may hang in the middle of a reply.
                 self.silent_since.lock().get_or_insert_with(clock::now);
             }
             if self.restore_status(at, clock::now() - LAZY_ASK_EVERY).await?
@@ -393,7 +398,8 @@ impl LazyBackup {
         }
     }
 
-    /// Offers a missing block that the guest has read for copy-up, once. Prefetches its neighbours.
+    /// Queues a block that the guest has read from the backup for copy-up, unless that was done
+    /// before. Also asks for the following blocks to be prefetched.
     pub(crate) fn offer(&self, block: u64) {
         if self.reserve(block) && self.offers.try_send(block).is_err() {
             self.unreserve(block);

@@ -16,14 +16,15 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The parent of a lazy layer. The backup hides it from readers.
+/// The parent of a lazily restored clone. Readers must see the backup's content instead of the
+/// parent's, so the parent counts as *hidden*.
 #[derive(Debug)]
 pub(crate) struct HiddenParent {
     pub(crate) position: SnapshotPosition,
     /// Number of hidden layers: the parent and its ancestors.
     pub(crate) layers: u8,
     is_complete: AtomicBool,
-    /// A sparse bitmap of blocks.
+    /// The blocks that are settled, as a sparse bitmap in words of 64 blocks.
     settled: Mutex<HashMap<u64, u64>>,
 }
 

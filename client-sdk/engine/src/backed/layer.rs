@@ -49,9 +49,10 @@ const BASE_SEQ: VolumeSeq = VolumeSeq(0);
 pub struct BackupLayer {
     backup: BackupParent,
     salvages: u64,
-    /// Sees the pages that are present at every seq, while `FIRST_SEQ` is still readable.
+    /// A view of the layer at `FIRST_SEQ`. A page that is present there is present at every later
+    /// seq. The view is usable only until the snapshot at that seq is deleted.
     first: Arc<Attachment>,
-    /// Sees the base version. Also used for copy-up.
+    /// A view of the layer's base version, below all writes. Copy-ups also go through it.
     base: Arc<Attachment>,
     parent: Option<ParentView>,
     session: Arc<ClientSession>,
@@ -152,8 +153,8 @@ impl BackupLayer {
         self.parent.is_some()
     }
 
-    /// The MDS's salvage count from before any work through this view. The request that completes
-    /// the layer must carry it, because a salvage may undo copy-ups.
+    /// The number of salvages that the MDS had recorded when this view was opened. The request that
+    /// marks the layer as complete must carry it, because a later salvage may have undone copy-ups.
     pub fn salvages(&self) -> u64 {
         self.salvages
     }

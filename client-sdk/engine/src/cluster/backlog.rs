@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 use std::pin::Pin;
 use std::time::Duration;
 
-/// An IO that took this long was part of a backlog.
+/// An IO that took at least this long is assumed to have waited in a queue, so its completion shows
+/// that the queue is moving.
 const BACKLOG_AFTER: Duration = Duration::from_secs(2);
 
 /// When a client's slow IO last made progress.

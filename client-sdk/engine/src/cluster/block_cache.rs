@@ -18,7 +18,8 @@ use std::sync::{Arc, Weak};
 /// Backup cache size per open, lazily restored volume: enough for data that a boot rereads within
 /// seconds.
 const LAZY_CACHE_BYTES: usize = 64 << 20;
-/// Volumes that count towards the cache size. Further ones share blocks or fetch them again.
+/// The cache grows with each volume that uses it, up to this many volumes. Further volumes share
+/// the same space.
 const LAZY_CACHE_VOLUMES_MAX: usize = 8;
 const _: () = assert!(LAZY_CACHE_BYTES >= 16 * BACKUP_BLOCK_BYTES_MAX as usize);
 
@@ -27,7 +28,7 @@ pub(crate) struct BlockKey {
     pub(crate) repository: Arc<str>,
     /// The content's digest, as the repository computes it.
     pub(crate) digest: [u8; 32],
-    /// Bytes.
+    /// The block's length in bytes.
     pub(crate) len: usize,
 }
 
@@ -105,7 +106,8 @@ impl BlockCache {
     /// Inserts content that the source has verified.
     pub(crate) fn insert(&self, key: BlockKey, content: Bytes) {
         let mut kept = self.kept.lock();
-        // The last volume may have left during the fetch.
+        // Cache nothing if the last volume has stopped using the cache during the fetch, because
+        // nobody would free the block.
         if kept.volumes > 0 {
             let max = LAZY_CACHE_BYTES * kept.volumes.min(LAZY_CACHE_VOLUMES_MAX);
             kept.insert(key, content, max);

@@ -22,7 +22,8 @@ const IO_STALLED_AFTER: Duration = Duration::from_secs(5);
 
 fn waiting_io(cluster: &ClusterState, volume: &ReportedVolume) -> Option<WaitingIo> {
     let waited = volume.stats.longest_wait().filter(|waited| *waited >= IO_STALLED_AFTER)?;
-    // On a slow path, a single request may take seconds.
+    // Extend the stall limit by the slack of the slowest network path, because on a slow path a
+    // single request may take seconds.
     let addrs = cluster.routes.chunkservers().into_iter().map(|(_, addr)| addr.to_string());
     let slack = addrs.map(|addr| cluster.config.network.slack(&addr)).max().unwrap_or_default();
     let limit = IO_STALLED_AFTER + slack;

@@ -108,7 +108,8 @@ fn add_listeners(cluster: &ClusterState, listeners: &mut Vec<ReplicaAddr>) {
     listeners.truncate(LISTENERS_MAX);
 }
 
-/// Returns `to` if it answers in time. On a slow link the keep-alive still arrives later.
+/// Sends one keep-alive to the chunkserver `to`, and returns `to` if it answers in time. The send
+/// continues after the timeout, so on a slow link the keep-alive still arrives.
 async fn send(session: &Arc<ClientSession>, client: u64, to: ReplicaAddr) -> Option<ReplicaAddr> {
     let session = session.clone();
     let sending = tokio::spawn(async move {

@@ -25,7 +25,8 @@ struct Totals {
 }
 
 impl Totals {
-    /// Leaves out flushes: they only wait for writes, whose time is counted already.
+    /// Sums a volume's counters. Flushes are left out, because they only wait for writes, whose
+    /// time is already counted.
     fn of(stats: &VolumeStats) -> Self {
         let VolumeStats { read, write, discard, write_zeroes, .. } = stats;
         Self {
@@ -53,7 +54,9 @@ impl LoadMeter {
         Self(Mutex::new([(clock::now(), Totals::of(stats))].into()))
     }
 
-    /// `None` if no IO has ended lately, and none has waited all that time. Rates are rounded up.
+    /// Takes a reading and returns the volume's rates over about the last [`WINDOW`], rounded up.
+    /// Returns `None` for an idle volume: no IO has ended in that time, and none was in flight at
+    /// its start or none is now.
     pub(super) fn read(&self, stats: &VolumeStats) -> Option<VolumeLoad> {
         let now = Totals::of(stats);
         let mut readings = self.0.lock();

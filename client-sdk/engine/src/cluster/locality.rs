@@ -19,7 +19,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// Initial time for which a chunkserver is avoided. It is long enough to measure the others.
+/// How long reads avoid a chunkserver after its first fault. This is long enough to measure the
+/// speed of the other chunkservers for comparison.
 const CHUNKSERVER_PAUSE_MIN: Duration = Duration::from_millis(100);
 /// Initial time for which a replica is avoided. It is short because occasional refusals are normal
 /// under a write load.
@@ -28,9 +29,11 @@ const REPLICA_PAUSE_MIN: Duration = Duration::from_micros(100);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A chunkserver's speed is evaluated once it has had reads in flight for this long.
 const SAMPLE_TIME: Duration = Duration::from_millis(500);
-/// Each read counts as this many more bytes, so that loads of different sizes can be compared.
+/// A fixed cost in bytes that is added to each read when throughput is measured, so that workloads
+/// with different read sizes can be compared.
 const READ_OVERHEAD_BYTES: u32 = 16 << 10;
-/// A chunkserver is *fast* with this mean latency, or at this rate.
+/// A chunkserver counts as *fast*, and is never avoided for being slow, if its mean read latency is
+/// within this limit or its throughput reaches the rate below.
 const FAST_LATENCY: Duration = Duration::from_millis(2);
 const FAST_BYTES_PER_SECOND: f64 = 100e6;
 /// A chunkserver that is not fast is avoided if the others are this many times faster.
@@ -66,7 +69,7 @@ pub(crate) enum SpeedOf {
 /// Why a follower did not serve a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FollowerFault {
-    /// The replica lags, installs or is damaged.
+    /// The replica is behind, is installing a Raft snapshot, or is damaged.
     Refused,
     /// The chunkserver is down or hangs.
     Silent,
@@ -111,8 +114,10 @@ impl SpeedSample {
         self.bytes += f64::from(len + READ_OVERHEAD_BYTES);
     }
 
-    /// Whether the sample is complete without a read that started at `began`. Reads that were in
-    /// flight together may complete together, so they must stay in one sample.
+    /// Whether the sample can be evaluated before a read that started at `began` is added. The
+    /// sample must cover `SAMPLE_TIME`, and the read must have started after the sample's first
+    /// read ended. Reads that were in flight together may complete together, so splitting them
+    /// would distort the speed.
     fn is_complete_before(&self, began: Instant) -> bool {
         self.busy >= SAMPLE_TIME && self.first_end <= Some(began)
     }

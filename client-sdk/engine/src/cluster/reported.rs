@@ -22,7 +22,7 @@ pub(crate) struct ReportedVolume {
 }
 
 impl ReportedVolume {
-    /// `None` if the volume is idle.
+    /// The volume's recent IO rates, or `None` if it is idle.
     pub(super) fn load(&self) -> Option<VolumeLoad> {
         Some(VolumeLoad { volume: self.id.0, ..self.meter.read(&self.stats.snapshot())? })
     }
@@ -47,7 +47,8 @@ impl OpenVolumes {
     }
 }
 
-/// While this exists, the cluster's status says that a volume's guest is refused.
+/// While this value exists, `ogee status` reports that the host daemon refuses to serve a volume to
+/// its guest.
 #[derive(Debug)]
 #[must_use]
 pub struct ReportedRefusal {

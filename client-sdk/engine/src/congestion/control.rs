@@ -14,8 +14,8 @@ const QUEUE_ALONE: u64 = 200_000;
 /// Lowest target latency of a guest with neighbours. It gives competing volumes on a short path the
 /// same target, even if their probes measured different bases.
 const TARGET_SHARED_MIN: u64 = 11_000;
-/// A fast path needs no more than this many bytes queued, so its target may be below
-/// `TARGET_SHARED_MIN`.
+/// A fast path stays busy with this many bytes queued. If they take less time than
+/// `TARGET_SHARED_MIN` allows, the target latency is lowered to match.
 const QUEUE_BYTES_ENOUGH: u64 = 2 << 20;
 /// Longest queueing delay allowed to a guest with neighbours.
 const QUEUE_SHARED_MAX: u64 = 80_000;
@@ -25,16 +25,18 @@ const INITIAL_BYTES_SHARED: u64 = 256 << 10;
 /// Number of consecutive probes, of which the fastest is used. The first probe may be delayed by
 /// queues that are still draining.
 const PROBES: u32 = 2;
-/// The base is measured again after about this many times its own length, within the bounds below.
-/// Most paths get the shortest period, so that competing volumes probe together and none of them
-/// keeps a queue while the others measure.
+/// The interval between measurements of the base latency, as a multiple of that latency and within
+/// the bounds below. Most paths get the shortest interval, so that competing volumes probe at the
+/// same time and none of them keeps a queue while the others measure.
 const PROBE_AFTER_BASES: u64 = 16;
 const PROBE_PERIOD_MIN: u64 = 1 << 20;
 const PROBE_PERIOD_MAX: u64 = 1 << 24;
-/// A guest's smallest window, in half units, which admits three pieces. Fewer pieces tend to travel
-/// together and leave each hop idle in turn.
+/// A guest's smallest window, in halves of `WindowControl::unit`. It lets three pieces of an IO be
+/// in flight. With fewer, the pieces tend to travel together, so the link and the disk take turns
+/// being idle.
 const GUEST_HALF_UNITS_MIN: u64 = 5;
-/// If the window shrinks to this many units, the base may have been underestimated.
+/// A window of at most this many times `WindowControl::unit` suggests that the base latency was
+/// underestimated. A much slower probe is then accepted instead of being ignored as an outlier.
 const SQUEEZED_UNITS: u64 = 4;
 const SECOND: u64 = 1_000_000;
 
@@ -78,8 +80,8 @@ pub(crate) struct WindowControl {
     /// The smallest window, in bytes.
     unit: u64,
     pub(crate) sharing: Sharing,
-    /// Bytes per second in the last two rounds. The higher rate is used, so that one slow flush is
-    /// ignored.
+    /// The throughput of each of the last two rounds, in bytes per second. The higher value is
+    /// used, so that one slow disk flush does not shrink the window.
     rates: Option<[u64; 2]>,
     /// Mean latency of the last round.
     latency: Option<u64>,
@@ -118,8 +120,9 @@ impl WindowControl {
     fn target(&self) -> u64 {
         let base = self.base.unwrap_or(0);
         let time_of = |bytes| bytes * SECOND / self.rate().unwrap_or(0).max(1);
-        // A write also waits for disk flushes in progress, so the allowed queueing delay must grow
-        // with the base. Exclude the time that the probe's own bytes took to transfer.
+        // Allow a queueing delay of about two disk flushes, because a write may have to wait for
+        // flushes in progress. Estimate the duration of a flush as the base latency minus the time
+        // that the probe's own bytes took to transfer.
         let flushes = 2 * base.saturating_sub(time_of(self.unit) * 5 / 4);
         let least = TARGET_SHARED_MIN.saturating_sub(base).min(time_of(QUEUE_BYTES_ENOUGH));
         let shared = flushes.clamp(least, QUEUE_SHARED_MAX);
@@ -144,8 +147,8 @@ impl WindowControl {
         (carried + extra).max(half_units * self.unit / 2)
     }
 
-    /// Whether the window should drain now and then send a probe. A window that is not full delays
-    /// nothing, so it needs no base.
+    /// Whether the window should drain now and then send a probe. The probe measures the base
+    /// latency. A window that is not full holds back no request, so it needs no such measurement.
     ///
     /// Even the first probe waits for the start of a period, when other clients drain too. At any
     /// other time it would include their queues in the base, and the window would then add to those
@@ -177,8 +180,8 @@ impl WindowControl {
         if sent.is_probe {
             return self.probe_answered(latency, now);
         }
-        // Any request's latency bounds the base, with a margin because it may have been fast by
-        // chance.
+        // The base latency cannot be much higher than that of any request, so lower it if
+        // necessary. Allow a margin of 50 %, because this request may have been fast by chance.
         self.base = self.base.map(|base| base.min(latency * 3 / 2));
         let round = &mut self.round;
         if sent.round != round.number {
@@ -196,7 +199,7 @@ impl WindowControl {
         let number = self.round.number + 1;
         let round = std::mem::replace(&mut self.round, Round { number, ..Round::default() });
         let latency = round.latency / round.requests;
-        // Little's law.
+        // By Little's law, the throughput is the bytes in flight divided by the latency.
         let rate = round.peak * SECOND / latency;
         let last = self.rates.map_or(rate, |[_, newer]| newer);
         // Below the target latency, a lower rate only means lower demand, so keep the old rate.

@@ -29,8 +29,9 @@ use std::time::Duration;
 use window::{Grant, Window};
 pub(crate) use window::{PIECE_BYTES_MIN, StreamId};
 
-/// How long a report of neighbours stays in effect, in microseconds. It is remembered because not
-/// every chunkserver sees the neighbours.
+/// How long a volume keeps leaving room for competing volumes after it has last heard of any, in
+/// microseconds. Not every chunkserver sees the competitors, so a reply without such a report does
+/// not prove that they are gone.
 const NEIGHBOURS_REMEMBERED: u64 = 2_000_000;
 /// Interval between checks for neighbours within this client, in microseconds.
 const LOOK_INTERVAL: u64 = 100_000;
@@ -54,7 +55,7 @@ pub(crate) struct WindowKey {
     pub(crate) gives_way: bool,
 }
 
-/// What a queued IO has been granted and not yet sent.
+/// The pieces that the window has admitted for a queued IO, and that the IO has not sent yet.
 #[derive(Debug, Default)]
 struct Mailbox {
     grants: VecDeque<Grant>,
@@ -83,8 +84,8 @@ impl WindowTable {
         window
     }
 
-    /// Grants all free room in a window to queued IOs. If such an IO is not polled, its grant looks
-    /// like an unanswered request.
+    /// Hands out all free room in a window to queued IOs, and wakes them. The room counts as in
+    /// flight at once, so an IO that is no longer polled looks like a request without a reply.
     fn dispatch(&mut self, key: WindowKey, now: u64) {
         while !self.mailboxes.is_empty()
             && let Some((number, grant)) = self.window(key, now).next(now)
@@ -150,8 +151,9 @@ impl Windows {
             if has_neighbours() {
                 table.shared_until = now + NEIGHBOURS_REMEMBERED;
             } else if had_neighbours {
-                // An idle volume gets no replies that could report neighbours. Assume that they are
-                // still there until the replies to its next burst have arrived.
+                // An idle volume gets no replies, and so no reports of competing volumes. Assume
+                // that the competitors are still active until the replies to this volume's next
+                // requests have arrived.
                 table.shared_until = table.shared_until.max(table.next_look);
             }
         }

@@ -14,9 +14,10 @@ use std::ops::Range;
 /// The smallest piece into which an IO is cut. With default settings, a smaller write would not
 /// qualify for the WAL bypass.
 pub(crate) const PIECE_BYTES_MIN: u32 = 64 << 10;
-/// A window has room for this many pieces, so that links and disks work at the same time.
+/// IOs are cut so that this many pieces fit into a window. One piece can then use the link while
+/// another uses the disk.
 const PIECES_PER_WINDOW: u64 = 3;
-/// Every request costs at least as much as a page.
+/// A smaller request still takes this much room in a window: one page.
 const REQUEST_BYTES_MIN: u32 = 4096;
 /// A stream is stalled after this many times the recent latency without a reply, within the bounds
 /// below (in microseconds).
@@ -115,7 +116,8 @@ impl Window {
         None
     }
 
-    /// The next piece that may go, and the number of its IO.
+    /// Admits the next piece of a queued IO if the window has room. Returns the IO's number and the
+    /// piece's grant.
     pub(crate) fn next(&mut self, now: u64) -> Option<(u64, Grant)> {
         // Prefer the oldest IO of the streams that make progress, so that a stalled stream blocks
         // only itself.
@@ -140,7 +142,8 @@ impl Window {
         stream.in_flight > 0 && now >= stream.progress_at + self.stall_after()
     }
 
-    /// The first piece of `rest`, if it fits now.
+    /// Admits the first piece of `rest`, the unsent bytes of an IO, if the window has room for it
+    /// now.
     fn offer(&mut self, position: usize, rest: &Range<u32>, now: u64) -> Option<Grant> {
         let mut in_flight = 0;
         for (i, stream) in self.streams.iter().enumerate() {

@@ -40,7 +40,8 @@ impl Keyring {
         Self { dir: Some(dir), command: command.map(KeyCommand::new), ..Self::default() }
     }
 
-    /// Adds a key, which hides any other of its name.
+    /// Adds a key, which takes precedence over a key of the same name in the folder or from the
+    /// command.
     #[must_use]
     pub fn with(mut self, key: WrappingKey) -> Self {
         self.given.insert(key.name().to_owned(), key);

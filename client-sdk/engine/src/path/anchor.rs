@@ -19,7 +19,7 @@ use ogee_common::sim::{self, InjectedBug};
 use std::pin::pin;
 use std::time::Duration;
 
-/// If the anchor has not answered within this time, the MDS is asked too.
+/// If the anchor copyset has not confirmed our attach epoch within this time, the MDS is asked too.
 const ANCHOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl<'a> DataPath<'a> {

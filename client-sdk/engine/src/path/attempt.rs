@@ -62,7 +62,8 @@ const QUICK_RETRIES_MAX: u32 = 4;
 pub(crate) struct DataPath<'a> {
     pub(crate) at: &'a Attachment,
     pub(crate) session: &'a Arc<ClientSession>,
-    /// The oldest layout query that can tell this IO that a segment is unplaced.
+    /// This IO treats a segment as unplaced only if this MDS query, or a later one, has said so.
+    /// See `attachment/layout.rs`.
     pub(crate) oldest_query: LayoutQuery,
     /// Whether a lazy restore is in progress. Reads must then go to the leader, because other
     /// clients copy up pages and we do not know the log indexes of those entries.
@@ -75,7 +76,8 @@ impl<'a> DataPath<'a> {
         Self { at, session, oldest_query: at.layout.oldest_trusted(), is_backed: false }
     }
 
-    /// Retries until the outcome is final. Writes pass `account` to track attempts that may land.
+    /// Sends `request` and retries it until the outcome is final. A write passes `account`, which
+    /// tracks the attempts that may still be applied if the write is cancelled.
     pub(crate) fn run(
         &self,
         request: &mut Request,
@@ -104,10 +106,11 @@ impl<'a> DataPath<'a> {
                 pauses.pause().await;
                 continue;
             };
-            // 3. Send. No await from here until the request is queued; see `session.rs`.
+            // 3. Send. Do not await until the request is queued. Otherwise a newer connection could
+            //    replace this one, and a retry could overtake an earlier attempt (`session.rs`).
             let seq = self.at.admission.seq();
-            // A snapshot bypassed this client after the fence check. The copyset must learn the new
-            // seq before it gets this request.
+            // Since step 1, the MDS has taken a snapshot without waiting for this client. Start
+            // over, so that the copyset is reopened with the new seq before it gets this request.
             if self.at.admission.floor() > floor {
                 continue;
             }
@@ -210,7 +213,8 @@ impl<'a> DataPath<'a> {
         });
     }
 
-    /// Raises the copyset's fence if necessary and returns its round, or 0 if no fence is needed.
+    /// Raises the copyset's fence if necessary. Returns the number of the OpenLayer request that
+    /// raised it, or 0 if this request needs no fence.
     pub(super) async fn fence_round(&self, request: &Request, floor: VolumeSeq) -> Result<u64> {
         if self.at.is_read_only()
             || matches!(request.action, CopysetAction::Open | CopysetAction::CopyUp { .. })
@@ -263,7 +267,8 @@ impl<'a> DataPath<'a> {
             for attempts in abandoned.iter().filter(|a| a.session.id() != path.session.id()) {
                 path.revoke(&attempts.session, copyset).await?;
             }
-            // The request below carries at least this seq.
+            // Read the seq first. It only grows, so the OpenLayer request below carries at least
+            // this value.
             let seq = path.at.admission.seq();
             let span = ChunkSpan { chunk: Default::default(), offset: 0, len: 0, buffer_offset: 0 };
             let mut request = Request { copyset, span, action: CopysetAction::Open };
@@ -337,8 +342,8 @@ impl<'a> DataPath<'a> {
         let at = self.at;
         let copyset = request.copyset;
         let routes = &at.cluster.routes;
-        // Resend large payloads that a busy copyset refuses one at a time and with pauses.
-        // Otherwise the retries would saturate the link.
+        // If a busy copyset refuses requests with large payloads, resend them one at a time and
+        // with pauses. Otherwise the retries would saturate the link.
         let is_busy = matches!(next, AttemptVerdict::Again | AttemptVerdict::Lost);
         let refusal = sent.answer.as_ref().filter(|_| is_busy && request.has_large_payload());
         if let (Some(_turn), Some(refusal)) = (pauses.resend_turn.take(), refusal) {
@@ -428,8 +433,9 @@ struct ReplyError {
 #[error("all replicas of {0} are lost")]
 struct CopysetLost(CopysetId);
 
-/// Forgets a leader on drop, so that this also happens if the IO is cancelled. Otherwise callers
-/// with a short timeout would try a dead leader forever.
+/// When dropped, marks a copyset's leader as unknown, so that the next IO looks it up again. Using
+/// a destructor covers cancelled IO too; otherwise callers with a short timeout would try a dead
+/// leader forever.
 struct ForgetOnDrop<'a> {
     routes: &'a RouteTable,
     copyset: CopysetId,
@@ -448,7 +454,8 @@ struct RetryBackoff {
     next: Duration,
     quick: u32,
     mismatches: u32,
-    /// Held during an attempt that follows a refusal of a large payload.
+    /// A lock that is held while a refused large payload is resent, so that a handle resends only
+    /// one such payload to a copyset at a time.
     resend_turn: Option<OwnedMutexGuard<()>>,
 }
 

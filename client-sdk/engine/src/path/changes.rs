@@ -78,9 +78,9 @@ impl DataPath<'_> {
             let listed = match self.run(&mut request, None).await {
                 Ok(RequestOutcome::ChunkList(ChunkListReply(listed))) => listed,
                 Err(failure) if failure.kind != IoErrorKind::Lost => return Err(failure),
-                // The copyset is lost, so report all its chunks in the range. Failing here would be
-                // wrong, because it may hold only chunks beyond the volume's end. Any other chunk
-                // fails when it is read.
+                // All replicas of this copyset are lost, so report all its chunks in the range as
+                // changed. The caller then gets an error when it reads one of them. Failing here
+                // would be wrong, because the copyset may hold only chunks beyond the volume's end.
                 _ => return self.chunks_in(copyset, chunks).await,
             };
             let last = listed.get(ChunkListReply::CHUNKS_MAX - 1);

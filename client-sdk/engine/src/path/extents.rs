@@ -17,7 +17,8 @@ use ogee_common::limits::{CHUNK_BYTES, PAGE_BYTES, SEGMENT_BYTES};
 use ogee_proto::data::{ChunkPages, PageMapReply};
 use ogee_proto::mds::AttachVolumeRequest;
 
-/// Unplaced segments that one `extents` call reports as holes: 4 TiB, at most 64 MDS queries.
+/// Maximum number of unplaced segments that one `extents` call reports as holes. They cover 4 TiB
+/// and take at most 64 MDS queries.
 const EXTENT_SEGMENTS_MAX: usize = 4096;
 /// Chunks that one `extents` call covers: 1 GiB, 64 chunkserver queries. The last eight chunks may
 /// have one extent per page, so a result has at most 32,769 extents.
@@ -35,8 +36,8 @@ impl ExtentList {
         }
     }
 
-    /// Appends a span of the chunk that `map` describes. Unless `is_compared`, it counts as
-    /// changed.
+    /// Appends the extents of `span`, a part of the chunk that `map` describes. If `is_compared` is
+    /// false, there is no earlier position to compare with, and the whole span counts as changed.
     fn push_span(&mut self, span: &ChunkSpan, map: &PageMapReply, is_compared: bool) {
         let all = ChunkPages::all();
         let changed = map.changed.as_ref().filter(|_| is_compared).unwrap_or(&all);

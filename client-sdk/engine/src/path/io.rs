@@ -35,7 +35,7 @@ use smallvec::SmallVec;
 
 /// Bytes that one WriteZeroes or Discard request may cover: a chunk.
 const ZERO_BYTES_MAX: u32 = CHUNK_BYTES;
-/// Chunks that one discard or write-zeroes of the SDK works on at once.
+/// Maximum number of chunks that one discard or write-zeroes call zeroes concurrently.
 const ZERO_SPANS_PARALLEL: usize = 32;
 
 /// Writes to a validated range.
@@ -82,7 +82,7 @@ impl ChunkDevice for DataPath<'_> {
         let write = |room: WindowPermit| async move {
             let piece = piece_of(span, &room);
             let start = (piece.offset - span.offset) as usize;
-            // This computes a checksum for each page.
+            // Building the action computes a checksum for each page of the data.
             let action =
                 CopysetAction::write(piece.offset, data.slice(start..start + piece.len as usize));
             let mut request = Request { copyset, span: piece, action };
@@ -184,7 +184,8 @@ pub(crate) trait ChunkDevice: Sync {
         span: ChunkSpan,
     ) -> impl SpanIo<()>;
 
-    /// The chunk's pages with data and with zeros, and those that may have changed `since`.
+    /// Reports which pages of the chunk hold data or zeros, and which may have changed after the
+    /// position `since`.
     fn page_map(
         &self,
         copyset: CopysetId,
@@ -259,7 +260,8 @@ pub(crate) async fn zero(
     let mut result = Ok(());
     let mut at = offset;
     let end = offset + len;
-    // The MDS has confirmed the segments below this index during this request.
+    // For the segments below this index, the MDS has already confirmed during this request that we
+    // are still the writer, so it need not be asked again.
     let mut asked = SegmentIndex(0);
     while at < end && result.is_ok() {
         let chunk = chunk_at(at);
@@ -332,7 +334,8 @@ impl DataPath<'_> {
         }
     }
 
-    /// The copyset of a chunk; `None` if its segment has no placement and needs none.
+    /// Looks up the copyset of a chunk. If its segment is unplaced, `unplaced` decides whether to
+    /// place it or to return `None`.
     pub(crate) async fn copyset(
         &self,
         chunk: ChunkIndex,

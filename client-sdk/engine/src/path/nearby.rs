@@ -47,8 +47,9 @@ struct FollowerData {
 impl DataPath<'_> {
     /// Where a read of `len` bytes should go.
     pub(crate) fn read_source(&self, copyset: CopysetId, len: u32) -> ReadSource {
-        // A reader of a live volume must ask the leader for an index anyway, so a small read would
-        // gain nothing from a follower.
+        // Use the leader during a lazy restore, and for small reads by a read-only client of a live
+        // volume. Such a client must ask the leader for a log index before each follower read, so a
+        // small read would gain nothing.
         if self.is_backed || (self.at.is_live_reader() && read_timeout(len).is_zero()) {
             return ReadSource::default();
         }
@@ -123,8 +124,9 @@ impl DataPath<'_> {
         if !self.overlapping_writes_end(request).await {
             return Ok(None);
         }
-        // Each overlapping write has now recorded its index, has ended the attach, or was abandoned
-        // and is settled here.
+        // No overlapping write is in flight any more. Each one has either recorded its log index,
+        // or ended the attach, which the first call detects, or been abandoned, which the second
+        // call settles.
         self.at.admission.check()?;
         self.fence_round(request, self.at.admission.floor()).await?;
         let indexes = &self.at.read_indexes;
@@ -137,7 +139,9 @@ impl DataPath<'_> {
         Ok(indexes.needed(request.copyset, &request.span))
     }
 
-    /// Whether the leader has certainly applied each write that a follower's data may show.
+    /// Whether the leader has certainly applied every write that the follower's reply may contain.
+    /// If not, the reply must be discarded, because a later read from the leader could return older
+    /// data.
     async fn leader_has_applied(
         &self,
         request: &Request,

@@ -99,7 +99,9 @@ impl DataPath<'_> {
         Ok((joined(pieces, span.len), missing.concat()))
     }
 
-    /// Zeroes a span. If `masks` is false, missing pages may stay missing.
+    /// Zeroes a span. With `masks`, the copyset records the zeros even for pages that it does not
+    /// have, so that they hide the backup of a lazy restore. Without it, such pages may stay
+    /// missing.
     pub(crate) async fn send_zero(
         &self,
         permit: &WritePermit<'_>,
@@ -111,8 +113,9 @@ impl DataPath<'_> {
             let mut request = Request { copyset, span, action: CopysetAction::Zero { masks } };
             self.change(&mut request, 0, room, Some(&mut permit.part(self.session, copyset))).await
         };
-        // Scale the cost so that a whole chunk counts as the smallest piece. The request is then
-        // never split.
+        // The request has no payload, so charge the congestion window only a fraction of its
+        // length. A whole chunk then costs as much as the smallest piece, and the window never
+        // splits the request.
         let cost = span.len / (CHUNK_BYTES / PIECE_BYTES_MIN);
         self.in_pieces(Traffic::Zero, copyset, None, 0..cost, zero).await.map(drop)
     }

@@ -35,13 +35,13 @@ pub(crate) enum CopysetAction {
     ReadIndex,
     /// Get the chunk's page map, optionally with the pages that may have changed since a position.
     PageMap(Option<SnapshotPosition>),
-    /// List the changed chunks, from that of the span on.
+    /// List the chunks that have changed since a position, starting at the span's chunk.
     ChunkList(Option<SnapshotPosition>),
     /// Read the span and report its missing pages. The oldest `hidden` ancestors do not count.
     ReadThin { hidden: u8 },
     /// Fill pages of a layer with data from its backup. Only the chunk of the span is used.
     CopyUp { layer: LayerId, pages: Box<CopyUpPages>, data: Bytes },
-    /// Zero the span. `masks` is set if a backup may lie below.
+    /// Zero the span. `masks` is set during a lazy restore, so that the zeros also hide the backup.
     Zero { masks: bool },
     /// Write the span. `crcs` has one checksum per page fragment.
     Write { data: Bytes, crcs: Vec<u32> },
@@ -102,7 +102,8 @@ impl Request {
         LayerHeader { copyset, chunk, layer, seq, epoch, term, offset, len }
     }
 
-    /// The head of a FollowerRead of the span.
+    /// Encodes the header of a FollowerRead request for the span. The follower must have applied
+    /// its log up to `needed`.
     pub(super) fn encode_for_follower(&self, attach: &Attachment, needed: ReadIndex) -> Bytes {
         let at = self.layer_header(attach, needed.term, attach.admission.seq());
         let read = ReadHeader { at, thin: None, chain: chain(attach) };

@@ -24,25 +24,25 @@ use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-/// How long a round waits for the next answer.
+/// How long one round of leader discovery waits for the next replica to answer.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Rounds of one copyset and session are at least this far apart.
+/// Minimum interval between two rounds of leader discovery by one session for one copyset.
 const ROUND_INTERVAL: Duration = Duration::from_millis(10);
 /// When most replicas have answered without naming a leader, the others get this much longer.
 const STRAGGLER_GRACE: Duration = Duration::from_millis(50);
 /// The MDS is asked again for the replicas of a copyset without leader after this time.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
-/// A request is late after this time, and starts to check whether an older request has found a new
-/// leader.
+/// A request without a reply counts as *late* after this time. It then starts to check the route
+/// table, where another request may have recorded a new leader.
 const LATE_AFTER: Duration = Duration::from_millis(500);
 /// A late request checks the route table this often. Its session queries the replicas and the MDS
 /// at the longer intervals below.
 const LATE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const LATE_ROUND_INTERVAL: Duration = Duration::from_millis(300);
 const LATE_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
-/// A hung leader is usually replaced within this time. Until then, the replicas are queried at the
-/// shorter `LATE_POLL_INTERVAL`.
+/// A hung leader is usually replaced within this time. Until a request has waited this long, it
+/// asks the replicas for a new leader every `LATE_POLL_INTERVAL`, and afterwards less often.
 const ELECTED_AFTER: Duration = Duration::from_secs(2);
 
 /// The leader of `copyset`, or `None` if no replica currently names one.

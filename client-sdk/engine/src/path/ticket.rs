@@ -19,8 +19,9 @@ pub(super) fn show_ahead(at: &Attachment, connection: &Connection) {
     }
 }
 
-/// Presents the ticket, or gets a new one from the MDS if the chunkserver rejects it. Fails only if
-/// the MDS refuses permanently. Otherwise the caller's next attempt shows whether this helped.
+/// Presents the attach's ticket to a chunkserver, and gets a new ticket from the MDS if the
+/// chunkserver rejects it. Fails only if the MDS refuses permanently. `Ok` does not mean that the
+/// ticket was accepted: the caller finds that out by retrying its request.
 pub(super) async fn show(at: &Attachment, connection: &Connection) -> Result<()> {
     let old = at.ticket.get();
     if !old.is_empty() {

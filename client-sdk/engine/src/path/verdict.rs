@@ -25,7 +25,7 @@ pub(crate) enum AttemptVerdict {
     Stale(Option<VolumeSeq>),
     /// Raise the fence first.
     Reopen,
-    /// Show the ticket first.
+    /// Present the attach's ticket to the chunkserver, and then retry.
     ShowTicket,
     NoSpace,
     /// Data and checksums differ.

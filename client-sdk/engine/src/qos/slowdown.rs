@@ -24,8 +24,8 @@ const MICROS_PER_SECOND: u64 = 1_000_000;
 pub(crate) struct Slowdown {
     /// Bytes per second; 0 means no limit.
     rate: AtomicU64,
-    /// The throttle's tokens are microseconds rather than bytes, so that lowering the rate does not
-    /// prolong the debt of an earlier write.
+    /// A write is charged the microseconds that it takes at the current rate, rather than its
+    /// bytes. Otherwise lowering the rate would prolong the wait that an earlier write has caused.
     pub(crate) throttle: Throttle,
 }
 
@@ -45,7 +45,8 @@ impl Slowdown {
         if rate == 0 {
             return false;
         }
-        // The move must copy a whole page even for a smaller write.
+        // Charge at least one page, because the pool move copies a whole page even for a smaller
+        // write.
         let bytes = bytes.max(PAGE_BYTES.into());
         let per_large = rate.max(SLOWDOWN_GENTLE_MIN) / WRITES_MIN;
         let counted = bytes.min(per_large.saturating_mul(bytes.div_ceil(LARGE_BYTES)));

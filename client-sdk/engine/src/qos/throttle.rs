@@ -106,7 +106,7 @@ impl Throttle {
         let mut wakers = Wakers::new();
         let mut state = self.state.lock();
         let number = state.lines.join(lane, bytes);
-        // Admit other IOs too, since the timer may be late.
+        // Admit all queued IOs that are due, not only this one, because the timer task may be late.
         state.lines.advance(self.now(), |waker| wakers.extend(waker));
         let waits = state.lines.waker(lane, number).is_some();
         let is_head = state.lines.is_head(lane, number);

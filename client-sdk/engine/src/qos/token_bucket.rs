@@ -25,7 +25,8 @@ use std::time::Duration;
 /// Besides its burst, every bucket holds the tokens it gains in this time, and at least one. Timers
 /// have millisecond precision, and a busy machine can wake a thread even later.
 const SLACK: Duration = Duration::from_millis(100);
-/// Parts per token, chosen so that one token per second is one part per nanosecond.
+/// Bucket levels are stored in billionths of a token, so that a rate of one token per second adds
+/// exactly one part per nanosecond.
 const PARTS: i128 = 1_000_000_000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -105,7 +106,7 @@ struct Meter {
 }
 
 impl Meter {
-    /// `None`: no limit.
+    /// Creates the buckets for a limit, or returns `None` if the rate is unlimited.
     fn new(limit: RateLimit) -> Option<Self> {
         let saved =
             i128::from(limit.burst.saturating_sub(limit.rate)) * i128::from(limit.burst_seconds);

@@ -14,9 +14,10 @@ use ogee_proto::data::{ChunkPages, PageMapReply};
 use std::ops::Range;
 
 impl Volume {
-    /// Those of `chunks` that may have changed after `since`, in order; all of them if this content
-    /// does not descend from that position. Without `since`, those that may hold data. Sends one
-    /// query per copyset. Not counted as an IO.
+    /// Returns the chunks in the range `chunks` that may have changed after `since`, in order. If
+    /// this volume or snapshot does not descend from that position, all chunks count as changed.
+    /// Without `since`, returns the chunks that may hold data. Sends one query per copyset. Not
+    /// counted as an IO.
     pub fn changed_chunks(
         &self,
         chunks: Range<u32>,

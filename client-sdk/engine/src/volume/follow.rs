@@ -32,7 +32,8 @@ use std::time::Duration;
 /// How often a reader polls the MDS for changes. The MDS does not track readers, so it cannot
 /// notify them.
 const READER_POLL: Duration = Duration::from_secs(5);
-/// Poll less often after a refusal, because each one adds a line to the audit log.
+/// The poll interval after the MDS has refused a reader. It is longer because each refusal adds a
+/// line to the audit log.
 const READER_POLL_AFTER_REFUSAL: Duration = Duration::from_secs(30);
 /// A reader of a live volume polls more often, because it must learn of a pool switch before the
 /// writer stops waiting for the old pool.
@@ -112,9 +113,9 @@ async fn outcome(HeldWrites { at, token, .. }: &HeldWrites) -> Option<HoldOutcom
     }
 }
 
-/// Makes the old head layer refuse readers of the live volume before the first write to the new
-/// layer, so that they cannot read stale data. The MDS orders the same, but only with the next
-/// heartbeat.
+/// After a pool move, makes the volume's layer in the old pool refuse readers of the live volume.
+/// This runs before the first write to the new layer, so that those readers cannot get stale data.
+/// The MDS tells the chunkservers the same, but only with their next heartbeat.
 async fn close_old_head(HeldWrites { at, session, .. }: &HeldWrites, ticket: Bytes) {
     let info = AttachInfo { epoch: AttachEpoch::LAST, ..at.info.clone() };
     let layout = LayoutCache::new(info.layer, None);
@@ -167,7 +168,8 @@ async fn follow_as_reader(weak: Weak<Succession>) {
         }
         let at = succession.now().at;
         at.limit(volume.limits.as_ref(), volume.ceiling.as_ref());
-        // An export or a checksum must end with the size that it began with.
+        // Only a guest's reader follows a resize. Bulk work, such as an export or a checksum, must
+        // end with the size that it began with.
         let follows = at.layout.is_live() && at.cluster.config.workload == Workload::Guest;
         if follows && volume.layer == at.info.layer.0 {
             at.grow(volume.size_bytes);
@@ -188,8 +190,8 @@ pub(super) async fn has_left(succession: &Succession, layer: LayerId) -> bool {
     !succession.is_at(layer)
 }
 
-/// Replaces the read-only attach `at` if its content has another layer now. Returns `false` if the
-/// MDS does not answer.
+/// Asks the MDS whether the content of the read-only attach `at` has moved to another layer, and if
+/// so replaces the attach. Returns `false` if the MDS does not answer.
 async fn look_for_content(succession: &Succession, at: &Attachment) -> bool {
     let mut is_gone = succession.is_gone.lock().await;
     if *is_gone || succession.is_closed() || !succession.is_at(at.info.layer) {

@@ -21,7 +21,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{timeout, timeout_at};
 
-/// New writes wait while this exists.
+/// A hold on a volume's writes for a pool move. New writes wait until this value is dropped.
 pub(super) struct HeldWrites {
     pub(super) at: Arc<Attachment>,
     pub(super) token: u64,
@@ -76,7 +76,8 @@ impl PendingHold {
     }
 }
 
-/// Returns whether the MDS has accepted the answer.
+/// Sends this client's answer to the MDS's request to hold writes. Returns whether the MDS has
+/// accepted it.
 pub(super) async fn answer(at: Arc<Attachment>, token: u64, answer: HoldAnswer) -> bool {
     let request = AnswerHoldRequest { volume: at.info.volume.0, token, answer: answer.into() };
     let sent = at.cluster.mds.answer_hold(request).await;

@@ -150,7 +150,8 @@ impl OpenedVolume {
                 backup_attach::check_before_attach(cluster, number, volume).await?;
             }
             let mut answer = ask(cluster, request.clone(), key, &name).await;
-            // This is how the MDS refuses a lazily restored volume to a client without backups.
+            // `InvalidArgument` may mean that the volume is being restored lazily, which the MDS
+            // refuses to a client that has not said that it can read backups.
             let may_need_backup = matches!(&answer, Err(OpenError::Attach { source, .. })
                 if source.kind == MdsErrorKind::InvalidArgument);
             if may_need_backup && opener.is_some() && !request.reads_backups {
@@ -181,7 +182,8 @@ impl OpenedVolume {
         })
     }
 
-    /// The attach that continues `earlier` in another pool. The handles keep their key.
+    /// Opens the attach that replaces `earlier` after the volume has moved to another pool. The
+    /// data key is not looked up again, because the volume's handles keep it.
     pub(super) fn after(earlier: &Attachment, grant: &AttachGrant) -> OpenResult<Self> {
         let mode = if earlier.is_read_only() { OpenMode::ReadOnly } else { OpenMode::Resume };
         let AttachInfo { disk, name, .. } = &earlier.info;

@@ -46,8 +46,9 @@ async fn reopen_if_replaced(at: &Attachment, key: KeyChoice<'_>) -> Option<Opene
         read_only: true,
         client: cluster.0.client,
         description: cluster.0.config.description.clone(),
-        // Claim to read backups, because this grant is only inspected. Otherwise a refusal would
-        // hide that a lazy restore has replaced the content.
+        // Tell the MDS that we can read backups, which is harmless because no IO uses this grant.
+        // Otherwise the MDS would refuse the request if a lazy restore has replaced the content,
+        // and we would not learn of the replacement.
         reads_backups: true,
         data_key: info.data_key,
         ..AttachVolumeRequest::default()

@@ -20,7 +20,8 @@ pub(super) enum Part {
 
 /// Splits a write at its long runs of zero pages. Returns `None` if it has no such run.
 pub(super) fn split(offset: u64, data: &Bytes) -> Option<Vec<Part>> {
-    // Simulated guests write only a few pages at a time.
+    // Use a lower threshold in the simulation, whose guests write only a few pages at a time and
+    // would otherwise never exercise this code.
     let run_bytes_min = if sim::running() { PAGE } else { RUN_BYTES_MIN };
     let runs = zero_runs(offset, data, run_bytes_min);
     if runs.is_empty() {

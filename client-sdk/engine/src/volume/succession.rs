@@ -57,7 +57,8 @@ impl Succession {
         })
     }
 
-    /// Whether the first attach serves the volume, and has never been in doubt.
+    /// Whether the volume is still served by its first attach, and no pool move has ever begun to
+    /// switch it. IO then needs no lock to find its attach.
     pub(super) fn is_untouched(&self) -> bool {
         self.is_untouched.load(Ordering::SeqCst)
     }
@@ -83,9 +84,10 @@ impl Succession {
         !state.is_in_doubt && state.now.at.admission.check() == Err(IoErrorKind::Fenced)
     }
 
-    /// Waits until no switch is in doubt, or the volume is closed.
+    /// Waits until the MDS has said whether a pending pool move has switched the volume to the new
+    /// pool, or until the volume is closed.
     pub(super) async fn decided(&self) {
-        // The sender is ours, so this cannot fail.
+        // This cannot fail, because `self` owns the channel's sender.
         let _ = self.state.subscribe().wait_for(|it| !it.is_in_doubt || it.is_closed).await;
     }
 
@@ -107,11 +109,13 @@ impl Succession {
         });
     }
 
-    /// Refuses new IO, also on a later attach.
+    /// Refuses new IO, both on the current attach and on any attach that replaces it after a pool
+    /// move.
     pub(super) fn close(&self) {
         self.state.send_modify(|state| {
             state.is_closed = true;
-            // Admission first, so that it refuses the IO that the throttle releases.
+            // Close admission before the throttle. Closing the throttle releases the IOs that wait
+            // in it, and admission must refuse them.
             state.now.at.admission.refuse_new();
             state.now.at.throttle.close();
             state.now.at.slowdown.throttle.close();

@@ -39,7 +39,8 @@ use tokio::sync::Notify;
 /// leave its volume throttled.
 const SLOW_FOR: Duration = Duration::from_secs(10);
 
-/// Watches a write attach until it confirms a hold. Yields `None` if the attach ends first.
+/// Follows the MDS's events for a write attach until the client has confirmed a write hold for a
+/// pool move, and returns that hold. Returns `None` if the attach ends first.
 pub(super) fn until_switch(
     AttachedLayer { at, backup }: &AttachedLayer,
     session: Arc<ClientSession>,
@@ -65,8 +66,8 @@ pub(super) fn until_switch(
         holding: None,
         slowing: None,
     };
-    // Remove any slowdown, because the timer that would end it was dropped with the earlier
-    // watcher.
+    // Remove any write slowdown that a pool move had set. Its expiry timer belonged to the previous
+    // watcher, so the slowdown would otherwise never end.
     at.slow(0);
     watcher.run()
 }
@@ -98,7 +99,7 @@ struct AttachWatcher {
     resubscribe: Arc<Notify>,
     /// The task that drains and acknowledges the present quiesce.
     quiescing: Option<AbortOnDrop<()>>,
-    /// For the requests of holds.
+    /// The session that sends the requests which prepare a write hold.
     session: Arc<ClientSession>,
     holding: Option<PendingHold>,
     /// The timer that ends a pool move's slowdown.
@@ -153,7 +154,7 @@ impl AttachWatcher {
             };
             match message {
                 Ok(Some(AttachEvent { event: Some(event) })) => self.act(event).await?,
-                // An event that this build does not know.
+                // Ignore an event that this build does not know, which comes from a newer MDS.
                 Ok(Some(AttachEvent { event: None })) => {}
                 Ok(None) => return Continue(()),
                 Err(status) => {
@@ -270,7 +271,8 @@ async fn drain_and_acknowledge(at: Weak<Attachment>, token: u64) {
         }
     } else {
         if let Ok(DrainOutcome::Never) = drained {
-            // The MDS will bypass this client, so a longer pause gains nothing.
+            // The quiesce cannot be acknowledged, so the MDS will take the snapshot without this
+            // client. Resume writes now, because a longer pause gains nothing.
             strong.admission.release_unacknowledged(token);
         }
         drop(strong);
