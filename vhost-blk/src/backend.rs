@@ -78,8 +78,8 @@ impl Queue {
         self.vring.get_ref().get_queue().ready()
     }
 
-    /// Calls `shut` to stop the loop from taking more chains, then waits for the requests in flight
-    /// to complete.
+    /// Calls `shut`, which must stop the ring from supplying more requests, and then waits for the
+    /// requests in flight to complete.
     fn drain(
         &self,
         index: usize,
@@ -140,8 +140,9 @@ pub(crate) enum KnownArrival {
     Used,
 }
 
-/// Requests in flight were dropped, so the ring's position is invalid. The connection closes
-/// without a reply.
+/// The error when a ring could not be stopped cleanly, because its requests in flight were dropped.
+/// The ring's position is then invalid, so the connection closes without reporting it to the front
+/// end.
 #[derive(Debug, thiserror::Error)]
 #[error("stop virtqueue {index}: requests in flight were given up")]
 pub(crate) struct GaveUp {
@@ -264,8 +265,9 @@ impl Backend {
         *queue.record.blocking_lock() = record;
         queue.unrecovered.store(true, Ordering::Release);
         if !self.is_new.load(Ordering::Acquire) {
-            // Decide here, in message order. The queue task might not run until the front end has
-            // read the size, and would then mistake it for a new hypervisor.
+            // Classify the front end as reconnecting now, on the thread that handles its messages
+            // in order. The queue task might run only after the front end has read the device's
+            // size, and would then mistake it for a new hypervisor.
             self.arrival.get_or_init(|| Arrival::Back);
         }
         if self.rings_in_use() == 0 {
@@ -411,8 +413,9 @@ impl Backend {
         let queue = &self.queues[index];
         let Some(_running) = queue.phase.enter() else { return Ok(()) };
         let Some(kick) = started_kick(&queue.vring).transpose() else { return Ok(()) };
-        // Classify the guest before clearing `starting`, while a request to stop the ring still has
-        // to wait. A stopped ring would look unused.
+        // Classify the guest (booting, migrated or reconnecting) before clearing `starting`,
+        // because until then no message can stop the ring. A stopped ring would look unused, and a
+        // migrated guest would be mistaken for one that boots.
         let arrival = self.arrival();
         queue.phase.set_starting(false);
         let kick = kick.map_err(FrontEndRefusal::System)?;

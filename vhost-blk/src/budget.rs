@@ -13,7 +13,8 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::Semaphore;
 
-/// The part of `VHOST_QUEUE_BYTES_MAX` that a virtqueue can always use, regardless of other queues.
+/// The bytes in flight that a virtqueue may always have, however much other queues use. It must
+/// borrow the rest of `VHOST_QUEUE_BYTES_MAX` from the shared budget.
 const VHOST_QUEUE_BYTES_OWN: usize = 1 << 20;
 /// Bytes in flight that the virtqueues of one device may borrow beyond their own: enough for the
 /// reads and writes of one full virtqueue.

@@ -84,7 +84,8 @@ pub(crate) fn peek_message(stream: &UnixStream) -> io::Result<(u32, Option<UnixS
         RecvAncillaryMessage::ScmRights(descriptors) => Some(descriptors),
         _ => None,
     });
-    // The crate checks that this is a socket. If not, the connection ends before we write to it.
+    // The descriptor need not be validated here. The `vhost` crate checks that it is a socket, and
+    // otherwise ends the connection before we write to it.
     Ok((request, descriptors.flatten().next().map(UnixStream::from)))
 }
 

@@ -70,7 +70,8 @@ impl Connection {
             // If this fails, `handle_request` will hit the same error and report it.
             let (request, channel) = peek_message(&self.stream).unwrap_or_default();
             let mut is_open = self.is_open.blocking_lock();
-            // Clear the flag first, so that it stays false after an error or a panic.
+            // Mark the connection as closed while the message is handled. After an error or a panic
+            // it then stays closed, and a live upgrade does not hand it over.
             *is_open = false;
             if let Some(channel) = channel {
                 self.channel.set(channel);

@@ -25,10 +25,12 @@ pub enum FreezeError {
     /// time.
     #[error("the hypervisor is waiting for a reply")]
     Busy,
-    /// Requests can be neither completed nor left to the successor.
+    /// Requests in flight did not finish in time, and their ring has no in-flight record from which
+    /// the next daemon could resubmit them.
     #[error("requests in flight do not complete, and the hypervisor keeps no in-flight memory")]
     InFlight,
-    /// Probably out of descriptors.
+    /// The state could not be exported, probably because the process has run out of file
+    /// descriptors.
     #[error("collect the state of the connection")]
     Io(#[from] io::Error),
 }

@@ -62,7 +62,8 @@ pub(crate) struct Handler {
     backend: Arc<Backend>,
     owned: bool,
     acked_features: u64,
-    /// Only the `vhost` crate acts on these. We keep a copy for a hand-over.
+    /// The negotiated protocol features. Only the `vhost` crate acts on them; this copy is passed
+    /// to the new daemon in a live upgrade.
     protocol_features: u64,
     mappings: Vec<Mapping>,
     inflight: Option<InflightArea>,
@@ -176,15 +177,17 @@ impl Handler {
 
     fn replace_memory(&mut self, memory: GuestMemoryMmap) -> Result<()> {
         if let Some(Err(error)) = self.log.as_ref().map(|log| log.check_covers(&memory)) {
-            // While rings run, the front end must grow the log first. Stopped rings will get a new
-            // log.
+            // The dirty log is too small for the new memory. That is an error while rings run,
+            // because their writes would go unlogged. If all rings are stopped, drop the log: the
+            // front end sends a new one before it starts them.
             if self.backend.queues.iter().any(Queue::is_started) {
                 return Err(FrontEndRefusal::DirtyLog(error).into());
             }
             self.log = None;
             self.apply_logs();
         }
-        // Requests in flight keep the mapping they were parsed with.
+        // Replacing the memory is safe for requests in flight, because each keeps a reference to
+        // the mapping that it was parsed with.
         self.backend.memory.lock().map_err(|_| Error::BackendInternalError)?.replace(memory);
         Ok(())
     }
@@ -227,7 +230,8 @@ impl VhostUserBackendReqHandlerMut for Handler {
             return Err(FrontEndRefusal::Features { bits }.into());
         }
         self.acked_features = features;
-        // SET_LOG_BASE comes first. Setting LOG_ALL then starts logging, and clearing it ends it.
+        // The front end first passes the dirty log with SET_LOG_BASE, and then sets the feature
+        // LOG_ALL to start logging. Clearing the feature ends logging, so drop the log.
         if features & VhostUserVirtioFeatures::LOG_ALL.bits() == 0 {
             self.log = None;
         }

@@ -12,7 +12,8 @@
 use crate::refusal::FrontEndRefusal;
 use std::path::Path;
 
-/// Each half of a stamp holds a number modulo this value, plus 1. Zero means unknown.
+/// A stamp packs the layer and the holder into 32 bits each, as `1 + number % HALF`. A half that is
+/// 0 means that the number is unknown.
 const HALF: u64 = u32::MAX as u64;
 
 /// Identifies the data that a server offers to its guest.

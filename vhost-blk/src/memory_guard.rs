@@ -24,8 +24,8 @@ pub(crate) struct MemoryGuard {
 
 struct WatchedRegion {
     addresses: Range<usize>,
-    /// Becomes dangling before the addresses are unmapped, so a live reference proves that they are
-    /// still mapped.
+    /// The mapping behind `addresses`. This reference dies before the addresses are unmapped, so
+    /// while it is alive they are known to be still mapped.
     mapping: Weak<MmapRegion>,
     lost: Arc<AtomicBool>,
 }
@@ -94,7 +94,8 @@ fn install_handler() {
 extern "C" fn on_sigbus(signal: c_int, info: *mut libc::siginfo_t, _context: *mut c_void) {
     // SAFETY: the kernel passes a fully initialized `siginfo_t`.
     let (code, address) = unsafe { ((*info).si_code, (*info).si_addr().addr()) };
-    // With these codes, the interrupted instruction itself accessed the address.
+    // Recover only from these codes, which mean that the interrupted instruction itself accessed
+    // the address. Any other SIGBUS ends the process as usual.
     if matches!(code, libc::BUS_ADRERR | libc::BUS_MCEERR_AR) && replace_region(address) {
         return;
     }
@@ -111,7 +112,8 @@ fn replace_region(address: usize) -> bool {
         .filter_map(|slot| slot.region.try_read().ok())
         .find(|region| region.addresses.contains(&address) && region.is_mapped());
     let Some(region) = found else { return false };
-    // Set the flag before mapping, because other threads will see the zeros without faulting.
+    // Mark the memory as lost before mapping the zeros. Other threads then read the zeros without a
+    // fault, and only this flag tells them that the data is not the guest's.
     region.lost.store(true, Ordering::SeqCst);
     let start = std::ptr::without_provenance_mut(region.addresses.start);
     let access = libc::PROT_READ | libc::PROT_WRITE;
@@ -124,7 +126,7 @@ fn replace_region(address: usize) -> bool {
 /// The page size of a file on hugetlbfs; `None` for other files.
 pub(crate) fn huge_page_bytes(file: &File) -> io::Result<Option<u64>> {
     let about = fstatfs(file)?;
-    // The types of these numbers depend on the platform.
+    // Compare as `i128`, because the integer types of these two values depend on the platform.
     let is_huge = i128::from(about.f_type) == i128::from(libc::HUGETLBFS_MAGIC);
     Ok(u64::try_from(about.f_bsize).ok().filter(|_| is_huge))
 }

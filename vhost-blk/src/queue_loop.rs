@@ -121,7 +121,7 @@ pub(crate) struct QueueLoop<'a> {
     pub(crate) memory_guard: &'a MemoryGuard,
     /// `None` if the front end keeps no in-flight memory.
     pub(crate) record: RefCell<Option<&'a mut QueueRecord>>,
-    /// The dirty log of this turn.
+    /// The dirty log for live migration that the current iteration of the loop marks its writes in.
     pub(crate) turn: RefCell<TurnLog>,
 }
 
@@ -140,7 +140,8 @@ impl QueueLoop<'_> {
         let mut waiting = VecDeque::new();
         let mut finished = Vec::new();
         let mut deferred = VecDeque::new();
-        // The pending permit of the first deferred write, if that write is huge.
+        // If the first deferred write is huge, this future acquires one of the device's permits for
+        // huge writes.
         let mut permit = std::pin::pin!(MaybeDone::Gone);
         let mut payload =
             PayloadBytes { reads: self.budget.for_queue(), writes: self.budget.for_queue() };
@@ -148,7 +149,8 @@ impl QueueLoop<'_> {
         let mut overlaps = Overlaps::default();
         loop {
             let phase = self.phase.begin_turn(&mut self.turn.borrow_mut());
-            // 1. Take chains. Normally `again` is empty and the phase is `Running`.
+            // 1. Take new requests from the ring. `again` holds the requests that a previous daemon
+            //    left unanswered, which go first; normally it is empty and the phase is `Running`.
             let all_resubmitted = again.is_empty();
             match phase {
                 LoopPhase::Abandoning => return Ok(()),
@@ -171,7 +173,9 @@ impl QueueLoop<'_> {
                     permit.set(MaybeDone::Gone);
                 }
                 LoopPhase::Running if ring != RingState::Shut && all_resubmitted => {
-                    // Requests that finished during `Holding` are unanswered, so they still count.
+                    // Count `finished` against the limit too. It holds requests that completed
+                    // while replies were held back for a live upgrade, and they are still
+                    // unanswered.
                     ring =
                         self.take(&mut waiting, in_flight.len() + finished.len() + deferred.len());
                 }
@@ -233,9 +237,10 @@ impl QueueLoop<'_> {
                     Parsed::Unanswerable(refusal) => {
                         self.stats.count_error(RequestKind::Malformed);
                         ring = self.broken(RingError::NoStatus(refusal));
-                        // Return a new chain to the ring. A resubmitted chain stays in the
-                        // in-flight record instead. So does a deferred chain, which can only get
-                        // here if the driver changed it after it was first checked.
+                        // Put a chain that was just taken back into the available ring. A
+                        // resubmitted or deferred chain cannot be put back, so it stays in the
+                        // in-flight record. (A deferred chain gets here only if the driver changed
+                        // it after it was first checked.)
                         if all_resubmitted && !was_deferred {
                             self.put_back(head, &mut waiting);
                         }
@@ -245,7 +250,8 @@ impl QueueLoop<'_> {
             }
             let stopped = phase != LoopPhase::Running || ring == RingState::Shut;
             let mut has_slept = false;
-            // 3. Wait. But if the last resubmitted request just started, check the ring first.
+            // 3. Wait for a kick or a completion. Skip the wait if the last resubmitted request has
+            //    just started, because new requests in the ring have not been looked at yet.
             if finished.is_empty() && (all_resubmitted || !again.is_empty()) {
                 let all_started = waiting.is_empty() && again.is_empty() && deferred.is_empty();
                 if stopped && in_flight.is_empty() && all_started {
@@ -289,7 +295,8 @@ impl QueueLoop<'_> {
     /// interrupt.
     fn answer(&self, finished: &mut Vec<FinishedRequest>) {
         let phase = self.phase.get();
-        // Answering in `Holding` is safe: `hold` waits until this turn is over.
+        // Answering is safe even if the phase has just changed to `Holding`, which forbids writes
+        // to guest memory, because `hold` does not return until this iteration of the loop is over.
         if finished.is_empty()
             || !matches!(phase, LoopPhase::Running | LoopPhase::Draining | LoopPhase::Holding)
         {
@@ -352,7 +359,8 @@ impl QueueLoop<'_> {
             }
             woken |= kick.is_some() && !finished.is_empty();
             woken |= matches!(*permit, MaybeDone::Future(_)) && permit.as_mut().poll(cx).is_ready();
-            // Clear the edge before reading the ring, so that a later kick is not lost.
+            // Clear the kick's readiness before reading the ring. In the other order, a kick that
+            // arrives in between would be lost.
             if let Some(Poll::Ready(Ok(mut guard))) = kick.map(|kick| kick.poll_read_ready(cx)) {
                 guard.clear_ready();
                 woken = true;
@@ -370,7 +378,8 @@ impl QueueLoop<'_> {
     /// Takes chains from the ring as long as there is room.
     fn take(&self, waiting: &mut VecDeque<TakenChain>, in_flight: usize) -> RingState {
         let taken = self.try_take(waiting, in_flight);
-        // Enabling and disabling notifications writes to the used ring.
+        // Mark the used ring in the dirty log, because enabling and disabling notifications writes
+        // to it.
         self.mark_used();
         if self.close_if_memory_lost() {
             return RingState::Shut;

@@ -109,7 +109,7 @@ struct QueuePhaseState {
     log_seen: u64,
 }
 
-/// The log of a loop's turn.
+/// The dirty log that one iteration of the queue loop uses.
 #[derive(Debug, Default)]
 pub(crate) struct TurnLog {
     pub(crate) log: Option<QueueLog>,
@@ -153,7 +153,8 @@ impl QueuePhase {
         Some(LoopGuard(self))
     }
 
-    /// Set when the ring starts, and cleared when its task has seen it started and enabled.
+    /// Sets whether the ring has been started but its task has not yet seen it started and enabled.
+    /// [`QueuePhase::wait_started`] blocks while this is true.
     pub(crate) fn set_starting(&self, starting: bool) {
         self.state.lock().starting = starting;
         self.idle.notify_all();

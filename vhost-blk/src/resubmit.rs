@@ -116,7 +116,7 @@ pub(crate) struct Overlaps {
 }
 
 impl Overlaps {
-    /// Call this when no request is in flight.
+    /// Forgets all ranges. Call this only when no request is in flight.
     pub(crate) fn clear(&mut self) {
         self.running.clear();
     }

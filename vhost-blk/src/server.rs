@@ -42,7 +42,8 @@ use vhost::vhost_user::Error;
 pub const NUM_QUEUES_DEFAULT: u16 = 8;
 /// Default ring size, the same as QEMU's for vhost-user-blk.
 pub const QUEUE_SIZE_DEFAULT: u16 = 128;
-/// How long to wait at a time for loops that have given up their requests.
+/// The poll interval while waiting for queue loops to exit after they were told to drop their
+/// requests.
 const GONE_POLL: Duration = Duration::from_millis(50);
 /// How long to wait for one of two connections to a writable socket to close before the newer one
 /// is turned away. Either may be a probe, and the older one may belong to a hypervisor that is
