@@ -31,9 +31,9 @@ struct Touches {
 }
 
 impl Touches {
-    /// Removes and returns the range of the current pause that is nearest to `to`. Ranges from
-    /// earlier pauses are not merged, because they would be forgotten if this pause turns out to be
-    /// short.
+    /// Removes and returns the touched range that is nearest to `to`, so that the caller can merge
+    /// the two. Only ranges from the current pause qualify. The merged range is forgotten if this
+    /// pause turns out to be short, which must not happen to a range from an earlier, long pause.
     fn take_nearest(&mut self, to: &Range<u64>) -> Option<Range<u64>> {
         let gap = |r: &Range<u64>| r.start.max(to.start).saturating_sub(r.end.min(to.end));
         let all = self.ranges.iter().enumerate();
@@ -51,8 +51,8 @@ pub(crate) struct Backlogs(Mutex<Vec<Weak<Mutex<Touches>>>>);
 pub(crate) struct Backlog<'a> {
     all: &'a Backlogs,
     own: Arc<Mutex<Touches>>,
-    /// The time of the first reply that has not yet had a round trip in which to provoke a TCP
-    /// reset.
+    /// When the oldest reply was sent that has not yet served as proof that the client is alive. It
+    /// becomes proof once a round trip has passed without a TCP reset.
     replied_at: Option<Instant>,
     /// The latest time at which the client is known to have been alive; `None` once the connection
     /// closes.
@@ -101,8 +101,10 @@ impl<'a> Backlog<'a> {
         }
     }
 
-    /// Returns a hold if another connection touched this range during a pause. Call this after the
-    /// write has entered the write order.
+    /// Checks whether another connection has read or written this write's range while this
+    /// connection was not reading its socket. If so, the write must wait on the returned value
+    /// until its client is known to be alive. Call this after the write has entered the write
+    /// order.
     pub(crate) fn hold(&self, write: &Range<u64>) -> Option<HeldWrite> {
         let own = self.own.lock();
         let overlaps = |range: &Range<u64>| range.start < write.end && write.start < range.end;

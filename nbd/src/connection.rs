@@ -196,7 +196,8 @@ async fn run(
             shaken.map_err(|_| ConnectionError::HandshakeTimeout { limit }).flatten()
         }
         () = freeze_is_overdue(&freezes) => Err(ConnectionError::HeldUpFreeze),
-        // A dropped sender also means that the server has stopped.
+        // Ignore the result, because an error means that the server has dropped the sender, and so
+        // has stopped too.
         _ = stop.wait_for(|stop| *stop) => return Ok(()),
     };
     let shaken = shaken.inspect_err(|error| {
@@ -225,7 +226,8 @@ async fn run(
     let close = async {
         let grown = sizes.wait_for(|size| *size > agreed.size_bytes);
         tokio::select! {
-            // A dropped sender also means that the server has stopped.
+            // Ignore the result, because an error means that the server has dropped the sender, and
+            // so has stopped too.
             _ = stop.wait_for(|stop| *stop) => {}
             Ok(_) = grown, if thread.close_on_growth => {}
         }
@@ -288,7 +290,8 @@ async fn shake_hands(
                 thread.counters.tls_begun();
             }
             Progress::Aborted => {
-                // Some clients close without reading this.
+                // Ignore a failed send, because some clients close the connection without reading
+                // this last reply.
                 let _ = send(stream, &mut output).await;
                 return if handshake.lacks_tls() { Err(ConnectionError::NoTls) } else { Ok(None) };
             }
@@ -325,6 +328,6 @@ async fn linger(stream: &mut Stream) {
         while stream.read(&mut rest).await? > 0 {}
         Ok::<(), io::Error>(())
     };
-    // However this ends, the connection is over.
+    // Ignore the result, because the connection is closed after a timeout or an error too.
     let _ = tokio::time::timeout(NBD_LINGER, until_closed).await;
 }

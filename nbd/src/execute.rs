@@ -26,7 +26,8 @@ use std::sync::Arc;
 const NBD_CACHE_BYTES_MAX: u64 = 32 << 20;
 /// Extents per context in one NBD reply: 32 KiB with extended headers.
 const NBD_EXTENTS_MAX: usize = 2048;
-/// Device queries per NBD block status request, as long as they all extend the same extent.
+/// Maximum number of device queries for one NBD block status request. The device is asked again
+/// only while all results so far form a single extent.
 const NBD_STATUS_QUESTIONS_MAX: usize = 16;
 /// Concurrent zero-filled writes, of `REQUEST_BYTES_MAX` each, per NBD request with NO_HOLE.
 const NBD_ZERO_WRITES_PARALLEL: usize = 8;
@@ -132,8 +133,8 @@ pub(crate) async fn execute(
         Command::Read { offset, len, .. } => {
             export.order.ready_to_read(offset..offset + u64::from(len)).await;
         }
-        // Wait as a read does, because a reported hole tells the client that the range reads as
-        // zeros.
+        // Wait for earlier overlapping writes as a read does, because a reported hole tells the
+        // client that the range reads as zeros.
         Command::BlockStatus { offset, len, .. } => {
             export.order.ready_to_read(offset..offset + len).await;
         }
@@ -180,7 +181,7 @@ async fn call(
         Command::WriteZeroes { offset, len, allocate } => {
             let (first, sectors, last) = odd_range::cut_up(offset..offset + len, sector);
             for part in [first, last].into_iter().filter(|part| !part.is_empty()) {
-                // The length is less than a sector.
+                // The conversion cannot fail, because the length is less than a sector.
                 let zeros =
                     BytesMut::zeroed(usize::try_from(part.end - part.start).unwrap_or(usize::MAX));
                 odd_range::write(device, sector, part.start, zeros.freeze()).await?;
@@ -254,7 +255,8 @@ async fn write_real_zeros(device: &AnyDevice, offset: u64, len: u64) -> Result<(
             result = writes.next().await.unwrap_or(Ok(()));
         }
     }
-    // No write may be in flight when the range is released.
+    // Wait for all writes even after an error. None may still be in flight when the range leaves
+    // the write order, or it could overwrite a later write.
     while let Some(write) = writes.next().await {
         result = result.and(write);
     }

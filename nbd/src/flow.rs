@@ -11,10 +11,11 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Time between two ticks. We assume that no round trip to a client takes longer.
 pub(crate) const TICK: Duration = Duration::from_secs(1);
-/// Spare shares of one server: 512 MiB, as much as 128 kernel requests of 4 MiB.
+/// The number of shares that a server can lend to its connections. Together they hold 512 MiB, as
+/// much as the kernel's client can have in flight with 128 requests of 4 MiB.
 pub(crate) const SPARE_SHARES: usize = 8;
-/// More than the socket buffers of both ends can hold, so transferring this many bytes proves that
-/// the client was alive.
+/// This many bytes exceed what the socket buffers of both ends can hold. Once a connection has
+/// transferred them, its client must have been alive when the count began.
 const LIVE_TRAFFIC_BYTES: u64 = 64 << 20;
 /// Ticks without a reply after which a connection counts as stalled. Two are needed to span a whole
 /// `TICK`.
@@ -54,7 +55,8 @@ pub(crate) struct FlowControl<'a> {
     traffic: u64,
     /// Consecutive ticks at which reading was paused and nothing had been sent.
     stalled_ticks: u32,
-    /// Ticks until all that the client sent during the last pause has arrived.
+    /// The number of ticks for which requests that the client sent while we were not reading may
+    /// still be on their way.
     backlog_ticks: u32,
     probe: Probe,
 }
@@ -137,8 +139,9 @@ impl<'a> FlowControl<'a> {
         has_input || self.backlog_ticks > 0
     }
 
-    /// A value of the traffic counter such that, if the client died unnoticed at or before that
-    /// point, everything it sent has been read. `None` if there is no such point yet.
+    /// Returns the highest value of the traffic counter at which the client cannot have died and
+    /// left requests that we have not read yet. Newer connections that arrived at or before that
+    /// value need not wait for this one. `None` if there is no such value yet.
     pub(crate) const fn settled_traffic(&self, has_input: bool) -> Option<u64> {
         self.traffic.checked_sub(if self.has_backlog(has_input) { LIVE_TRAFFIC_BYTES } else { 0 })
     }

@@ -153,7 +153,8 @@ const EXPORT_IN_USE: OptionRefusal = OptionRefusal(
 /// The server's side of one handshake.
 #[derive(Debug, Clone)]
 pub struct Handshake {
-    /// `None` until they arrive. Options follow them.
+    /// The client's handshake flags, or `None` until they have arrived. The client sends them
+    /// before any option.
     client_flags: Option<u32>,
     framing: Framing,
     /// The selected contexts and the export they belong to.

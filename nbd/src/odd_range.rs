@@ -45,7 +45,7 @@ pub(crate) async fn read(
     let too_long = |_| IoError { kind, verb: "read", offset, len: u64::from(len), source: None };
     let data =
         device.read(all.start, u32::try_from(all.end - all.start).map_err(too_long)?).await?;
-    // The difference is less than a sector.
+    // The conversion cannot fail, because the difference is less than a sector.
     let before = usize::try_from(offset - all.start).unwrap_or(usize::MAX);
     Ok(part(data, before, len as usize))
 }

@@ -375,7 +375,8 @@ impl NbdServer {
             let limit = self.config.drain_timeout;
             let drained = tokio::time::timeout(limit, slots.acquire_many(all)).await;
             let connections = self.config.connections_max - slots.available_permits();
-            // No request may run after we return.
+            // Cancel the remaining connections and wait until they have ended, because no request
+            // may run after we return.
             drop(cancels);
             let _taken = if drained.is_ok() { None } else { Some(slots.acquire_many(all).await) };
             slots.close();

@@ -234,7 +234,9 @@ impl NbdStats {
     pub fn now(&self) -> NbdTotals {
         let mut sum = NbdTotals { connections_refused: get(&self.refused), ..NbdTotals::default() };
         for thread in self.threads.iter() {
-            // Read the end counters first, so that they do not exceed the start counters.
+            // Read the count of ended connections before the count of accepted ones. In the other
+            // order, a connection that came and went in between would make the number of open ones
+            // too low.
             let ended = get(&thread.connections_ended);
             let connections = get(&thread.connections);
             sum.connections += connections;

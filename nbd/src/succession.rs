@@ -33,7 +33,8 @@ impl Succession {
         let settled = async move {
             let each = older.into_iter().map(|connection| async move {
                 let (waiter, released) = oneshot::channel();
-                // A connection that has ended is settled too.
+                // Ignore errors, which mean that the older connection has ended, so there is
+                // nothing to wait for.
                 let _ = connection.send(waiter).await;
                 let _ = released.await;
             });

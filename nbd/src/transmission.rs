@@ -63,7 +63,7 @@ const WRITES_IN_BUFFER: usize = 8;
 struct RequestReceipt {
     to: ReplyTo,
     taken: RequestStart,
-    /// Its share of `Transmission::held`.
+    /// The request's payload bytes, which count towards `Transmission::held` until it is answered.
     held: usize,
     /// Its key in `Transmission::unanswered`.
     number: u64,
@@ -113,7 +113,8 @@ pub(crate) struct Transmission<'a> {
     held: usize,
     flow: FlowControl<'a>,
     backlog: Backlog<'a>,
-    /// Older connections have not settled yet.
+    /// Whether this connection must not read requests yet, because an older connection may still
+    /// hold unread writes of a dead client (`succession.rs`).
     awaits_older: bool,
     /// Once set, no more requests are read.
     closing: Option<Result<(), ConnectionError>>,
@@ -283,7 +284,8 @@ impl<'a> Transmission<'a> {
         if self.awaits_older && settled.poll(cx).is_ready() {
             self.awaits_older = false;
             self.backlog.resumed();
-            // The client may have filled its window during the wait.
+            // Treat the wait as a pause in reading. The client may have filled its TCP window
+            // meanwhile, so a hang-up could be stuck behind its unread requests.
             if self.stream.has_tcp_input() {
                 self.flow.paused();
             }
@@ -324,8 +326,9 @@ impl<'a> Transmission<'a> {
         if !self.stream.is_cut() {
             self.backlog.tick(!self.flow.has_backlog(self.stream.has_tcp_input()));
         }
-        // Break a deadlock: held writes wait for proof that the client is alive, but no request at
-        // the device will produce a reply, and there is no room to read more.
+        // Close the connection to break a deadlock. Some writes wait for proof that the client is
+        // alive, which needs either a reply or more reading. But no request is running that could
+        // produce a reply, and there is no room to read more.
         if self.backlog.holds_writes() && at_device == 0 && self.flow.is_long_stalled() {
             self.cannot_send(io::ErrorKind::TimedOut.into());
         }
@@ -336,8 +339,9 @@ impl<'a> Transmission<'a> {
         }
     }
 
-    /// The traffic count up to which this connection has settled. Newer connections that arrived at
-    /// or before it may continue.
+    /// Returns the value of the traffic counter up to which this connection has *settled*, meaning
+    /// that no unread write of a dead client can still run. Newer connections that arrived at or
+    /// before that value may start.
     fn settled_traffic(&self, in_flight: usize) -> Option<u64> {
         let is_cut = self.stream.is_cut();
         if self.closing.is_some() {
