@@ -24,9 +24,9 @@ const REMINDER_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum Resource {
     /// Bytes of large requests that have begun to arrive.
     ArrivingBytes,
-    /// Requests whose replies are not written yet.
+    /// The number of requests whose replies have not been sent yet.
     Requests,
-    /// Bytes of those replies.
+    /// The size of the replies that have not been sent yet, in bytes.
     ReplyBytes,
 }
 

@@ -46,8 +46,9 @@ const WITHDRAWN_BYTES_MIN: usize = 4096;
 /// Timeout for connecting, including the hello. [`Network::slack`] is added to this and to
 /// `SILENCE_MAX`.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
-/// A client's connection closes if calls wait and no byte arrives for this long. Daemons wait twice
-/// as long, because their elections do not depend on it.
+/// A client closes its connection if calls are pending and no byte arrives for this long. Between
+/// daemons the limit is twice as long, which does not delay failover, because Raft elections do not
+/// depend on it.
 pub const SILENCE_MAX: Duration = Duration::from_millis(1500);
 
 /// Why a call got no reply.
@@ -141,8 +142,8 @@ impl SendQueue {
 
     fn close(&self) {
         self.closed.send_replace(true);
-        // Close the semaphores, because queued replies will never be written and release their
-        // permits.
+        // Close the semaphores so that their waiters fail. They would otherwise wait forever,
+        // because the queued replies that hold the permits will never be written.
         self.budget.requests.close();
         self.budget.bytes.close();
         self.wake.notify_one();
@@ -451,9 +452,9 @@ impl Link {
         self.calls().close();
     }
 
-    /// Completes once the server has had all earlier requests for `limit`, and any reply that it
-    /// sent in that time has arrived. This is a timeout that excludes the time spent in queues on
-    /// the way. It also completes after the connection has ended.
+    /// A timeout for the requests sent so far that excludes their time in network queues. It
+    /// completes once the server has had those requests for `limit`, and any reply that it sent in
+    /// that time has arrived. It also completes after the connection has ended.
     pub async fn overdue(&self, limit: Duration) {
         // Wait one tick before the first ping, because most calls finish sooner.
         for pause in [TICK, limit] {
@@ -467,7 +468,8 @@ impl Link {
         self.0.addr
     }
 
-    /// The process that answered the hello.
+    /// The id that the server reported for itself in its answer to the hello, such as a chunkserver
+    /// id.
     pub fn process(&self) -> u32 {
         self.0.process
     }
@@ -576,7 +578,8 @@ impl Responder {
     /// before allocating a large reply, but after any wait for a quorum: other requests may need
     /// the room. Fails if the connection has ended.
     pub async fn reserve(&mut self, bytes: u32) -> Result<()> {
-        // Waiting while holding an earlier reservation could deadlock.
+        // Release any earlier reservation first. Requests that each held one while waiting for more
+        // could deadlock.
         self.reserved = None;
         self.reserved = self.queue.try_take(Resource::ReplyBytes, bytes);
         if self.reserved.is_none() {

@@ -80,7 +80,8 @@ impl Watchdog {
         let mut answer = pin!(answer);
         let sent = clock::now();
         self.has_heard.store(false, Ordering::Relaxed);
-        // The last byte may have come at the start of the last tick.
+        // Start with one tick of silence, because the last byte may have arrived up to a tick
+        // before this ping.
         let mut silence = TICK;
         let mut queued = Duration::ZERO;
         while tokio::time::timeout(TICK, &mut answer).await.is_err() {
@@ -101,8 +102,9 @@ impl Watchdog {
                 network.suspect(addr);
             }
             let has_new_route = network.relay_to(addr).as_deref() != self.relay.as_deref();
-            // Allow extra silence if the ping has been queued. A link that has only just become
-            // congested loses packets before it has been given any slack.
+            // If other bytes arrived while the ping was unanswered, the link is congested, so
+            // tolerate a longer silence. A link that has only just become congested loses packets
+            // before its timeouts have been extended.
             let least = if queued.is_zero() { Duration::ZERO } else { self.silence_max * 2 };
             if has_new_route || silence >= self.silence_max + network.extra_silence(addr).max(least)
             {

@@ -102,7 +102,8 @@ impl Address {
         matches!(self, Self::Name(..))
     }
 
-    /// Whether one can connect to it: it is no wildcard, and its port is not 0.
+    /// Whether a client can connect to this address: the host is not a wildcard, and the port is
+    /// not 0.
     pub const fn is_specific(&self) -> bool {
         self.port() != 0 && !matches!(self, Self::Ip(addr) if addr.ip().is_unspecified())
     }

@@ -13,7 +13,7 @@ pub const GRPC_WINDOW_BYTES: u32 = 128 << 10;
 /// A channel to `host:port` that connects on first use, within `connect_timeout` plus
 /// [`Network::slack`], and reconnects automatically. `None` if the address is not a valid URI.
 pub fn channel(network: &Network, host: &str, connect_timeout: Duration) -> Option<Channel> {
-    // The scheme is a formality: the connector decides about TLS.
+    // The URI says `http` even under TLS, because our connector, not tonic, sets up the encryption.
     let endpoint = Endpoint::from_shared(format!("http://{host}")).ok()?;
     let network = network.clone();
     let host = host.to_owned();

@@ -49,7 +49,7 @@ const QUEUE_SAMPLES: u32 = 5;
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Trial {
-    /// The packets that arrived, in each direction.
+    /// The number of packets that arrived, in whichever direction had fewer.
     passed: u32,
     lost_out: u32,
     lost_back: u32,
@@ -102,8 +102,8 @@ impl LossTest {
         u32::try_from(1000 * sum(lost) / sent.max(1)).unwrap_or(1000)
     }
 
-    /// The queueing delay that at least a third of the lossy trials have seen. Not all of them see
-    /// it, because even a full queue drains now and then.
+    /// The longest queueing delay that at least a third of the lossy trials have seen. A third is
+    /// enough to indicate congestion, because even a full queue drains now and then.
     fn usual_queue(&self) -> Duration {
         let lossy = self.trials.iter().filter(|trial| trial.has_loss());
         let mut queues: Vec<Duration> = lossy.map(|trial| trial.queue).collect();
@@ -274,8 +274,9 @@ async fn run_trial(network: &Network, addr: &str, trial: &mut Trial) -> Option<(
         let peer = exchange_counts(&mut stream).await.ok()?;
         let after = PacketCounts::of(&stream);
         if number == 0 {
-            // Measure after the first packet. Later, the connection's shortest round trip would
-            // come from a moment when the queue was empty.
+            // Measure the queueing delay right after the first packet. The kernel reports the
+            // connection's shortest round trip, and later that would come from a moment when the
+            // queue was empty.
             trial.queue = network.paths.note_connection(addr, stream.socket()?)?;
         }
         trial.passed = peer.received.min(after.received);

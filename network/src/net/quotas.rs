@@ -12,8 +12,8 @@ use ogee_proto::access::{Holder, Role};
 use rustix::process::{Resource, getrlimit};
 use std::sync::Arc;
 
-/// Connections of one identity to one daemon, for each [`Plane`]. A mapped device takes up to five,
-/// so this is enough for 800 on a host.
+/// Maximum number of connections from one identity to one daemon, for each [`Plane`]. A mapped
+/// block device uses up to five, so this is enough for 800 devices on a host.
 pub const IDENTITY_CONNECTIONS_MAX: usize = 4096;
 /// Every identity may open this many connections, however many the others have. It is also the
 /// limit for an invitation.
@@ -21,7 +21,8 @@ const IDENTITY_CONNECTIONS_MIN: usize = 8;
 /// Maximum number of concurrent handshakes. It is high because all clients of a large cluster
 /// reconnect at once after a daemon restarts.
 const HANDSHAKES_MAX: usize = 4096;
-/// Connections of all clients, if the process may open enough files.
+/// Maximum number of connections from all clients together. The limit is lower if the process may
+/// not open enough files.
 const CONNECTIONS_MAX: usize = 1 << 17;
 
 #[derive(Debug)]

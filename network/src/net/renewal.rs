@@ -96,11 +96,12 @@ impl Network {
         if is_good { Ok(()) } else { tended }
     }
 
-    /// Follows changes of the folder once, and renews the certificate if that needs no MDS.
+    /// Reloads the certificate folder if it has changed. Also renews the certificate if that is due
+    /// and this process has the authority's key, so that it needs no MDS.
     pub fn tend(&self) -> BoxFuture<'_, Result<(), TlsError>> {
         Box::pin(async move {
             let Some(tls) = self.tls.clone() else { return Ok(()) };
-            // It is cancelled only when the process ends.
+            // Treat a cancelled task as success, because that happens only when the process exits.
             sim::spawn_blocking(move || tls.tend()).await.unwrap_or(Ok(()))
         })
     }

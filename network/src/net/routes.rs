@@ -226,7 +226,7 @@ async fn watch_link(network: Network, routes: Weak<Routes>, addr: String) {
     }
 }
 
-/// Probes of one link. One that passes yields its connection.
+/// The running probes of one link. A probe that succeeds returns its connection for reuse.
 type Probes = JoinSet<Option<Stream>>;
 
 /// What a probe has found so far.
@@ -234,7 +234,8 @@ type Probes = JoinSet<Option<Stream>>;
 struct ProbeProgress {
     /// The longest round trip of the small echoes.
     slowest_echo: Mutex<Duration>,
-    /// The small echo was quick, and the large one has not returned.
+    /// Whether the small echo returned quickly and the large one has not returned, which indicates
+    /// an MTU problem.
     awaits_large_echo: AtomicBool,
     /// Whether the handshake failed because a certificate is expired or not yet valid.
     clocks_differ: AtomicBool,
@@ -280,7 +281,8 @@ fn start_probe(
             }
         };
         let small = progress.small_echo(&mut stream).await?;
-        // If even the small echo is slow, the cause is a busy peer, not the size of the packets.
+        // Suspect an MTU problem only if the small echo was quick. If even that was slow, the cause
+        // is a busy peer, not the size of the packets.
         progress.awaits_large_echo.store(began.elapsed() < PROBE_TIMEOUT / 4, Ordering::Relaxed);
         let large = echo(&mut stream, &LARGE_ECHO).await;
         progress.awaits_large_echo.store(false, Ordering::Relaxed);

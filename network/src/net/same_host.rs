@@ -33,14 +33,16 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::unix::pipe;
 
-/// Outsiders that may connect before the client does.
+/// The listen backlog. This many connections from other processes may be queued before the client's
+/// without shutting it out.
 const BACKLOG: i32 = 16;
 /// No new listener is created while this many threads are closing outsiders' connections.
 const CLOSING_MAX: usize = 16;
 static CLOSING: AtomicUsize = AtomicUsize::new(0);
 
 /// A hash of the running kernel, the network namespace, and both addresses of a TCP connection.
-/// Its two ends have different places if a proxy or a network is between them.
+/// Each end computes it, and the two values are equal only if both ends are in the same network
+/// namespace with no proxy between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Place([u8; 32]);
 
@@ -118,7 +120,7 @@ impl Listener {
     }
 
     fn refuse_more(&self) {
-        // Linux fails this only for a bad argument.
+        // Ignore the result, because Linux fails this call only for an invalid argument.
         let _ = net::shutdown(&self.socket, net::Shutdown::Read);
     }
 }

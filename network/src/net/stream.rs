@@ -14,8 +14,9 @@ use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-/// How much data is encrypted for one system call. With its records' overhead, it fits four of
-/// TCP's offloaded segments. rustls's default of 64 KiB just exceeds one.
+/// How much data is encrypted and sent with one system call. With the overhead of its TLS records,
+/// it fits into four of the 64 KiB segments that TCP segmentation offload uses. rustls's default of
+/// 64 KiB would just exceed one segment, and so need a second, tiny one.
 const TLS_SEND_BYTES: usize = 240 << 10;
 
 /// The other end of a connection.
