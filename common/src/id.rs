@@ -76,7 +76,8 @@ id_type!(
     ChunkserverId, u32, "cs-"
 );
 id_type!(
-    /// One replica of one Raft group in one incarnation. Never reused, even on the same disk (INV).
+    /// One replica of one Raft group. A replica that is created again gets a new id, even on the
+    /// same disk.
     ReplicaId, u64, "replica-"
 );
 id_type!(
@@ -100,7 +101,9 @@ id_type!(
     VolumeSeq, u64, "seq-"
 );
 id_type!(
-    /// Raised by the MDS at each attach for writing, from 1; the fence. 0 is a read-only attach.
+    /// A counter that the MDS raises each time a volume is attached for writing, starting at 1.
+    /// Copysets refuse writes with an older epoch, which fences earlier writers. A read-only attach
+    /// has epoch 0.
     AttachEpoch, u64, "attach-epoch-"
 );
 
@@ -116,7 +119,8 @@ impl AttachEpoch {
         self.0.checked_sub(earlier.0).is_some_and(|gap| gap.is_multiple_of(RECOVERY_IDS_SKIPPED))
     }
 
-    /// The first later epoch that [continues](Self::continues) this one and lies above `used`.
+    /// Returns the first later epoch that [continues](Self::continues) this one and is greater than
+    /// `used`.
     #[must_use]
     pub const fn continued_above(self, used: Self) -> Self {
         let steps = used.0.saturating_sub(self.0) / RECOVERY_IDS_SKIPPED + 1;

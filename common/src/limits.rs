@@ -53,9 +53,10 @@ pub const COPYSETS_PER_CHUNKSERVER_MAX: u32 = 50;
 /// Highest configurable value of that limit. Each replica costs a heartbeat entry and idle CPU.
 pub const COPYSETS_PER_CHUNKSERVER_LIMIT: u32 = 1024;
 
-/// Requests in flight of one SDK handle; more wait in the SDK.
+/// Maximum number of requests that one volume handle has in flight. Further requests wait in the
+/// client.
 pub const INFLIGHT_REQUESTS_MAX: usize = 1024;
-/// Payload bytes in flight of one SDK handle; more wait in the SDK.
+/// Maximum payload bytes that one volume handle has in flight. Further requests wait in the client.
 pub const INFLIGHT_BYTES_MAX: usize = 64 << 20;
 
 /// A chunkserver reports to the MDS this often.
@@ -64,18 +65,21 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 pub const HEARTBEAT_DOWN_AFTER: Duration = Duration::from_secs(5);
 /// How often a client with an open volume sends its report to the MDS.
 pub const CLIENT_REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// The MDS waits this long for an attached client to quiesce, then bypasses it.
+/// How long the MDS waits for an attached client to pause its writes for a snapshot. After that, it
+/// takes the snapshot without the client, by making the copysets refuse writes with the old seq.
 pub const QUIESCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A client releases an unacknowledged quiesce after this time, so a dead MDS cannot block it; the
-/// snapshot then relies on a seal. Only the MDS releases an acknowledged quiesce, so in that case
-/// the client asks the MDS again.
+/// A client that has paused its writes for a snapshot, but has not yet acknowledged that, resumes
+/// them after this time, so that a dead MDS cannot block it. After an acknowledgement only the MDS
+/// may end the pause, so the client asks the MDS for its state instead.
 pub const QUIESCE_RELEASE_AFTER: Duration = Duration::from_secs(5);
 /// The longest time for which a pool move can ask a client to hold its writes.
 pub const HOLD_MAX: Duration = Duration::from_secs(5);
 /// After a pool move, how long a writer waits for the former pool to start refusing the volume's
-/// readers. It is three heartbeat intervals, and less than a client's timeout for the MDS.
+/// readers, which would otherwise read stale data. It is three heartbeat intervals, and less than a
+/// client's timeout for the MDS.
 pub const FORMER_POOL_WAIT: Duration = Duration::from_millis(1500);
-/// Before a hold, a client has this long to reach the chunkservers of both pools.
+/// Before a client holds its writes for a pool move, it has this long to reach the chunkservers of
+/// both pools.
 pub const HOLD_PREPARE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Volumes in one group snapshot. All their clients stay quiesced until the slowest has drained.
@@ -98,8 +102,8 @@ const _: () = assert!(IO_BYTES_MAX as usize <= INFLIGHT_BYTES_MAX);
 const _: () = assert!(VOLUME_BYTES_MAX / (CHUNK_BYTES as u64) <= u32::MAX as u64);
 const _: () = assert!(QUIESCE_TIMEOUT.as_millis() < QUIESCE_RELEASE_AFTER.as_millis());
 
-/// Threads that serve the virtqueues of one process, if it has as many CPUs. Each has a connection
-/// to every chunkserver.
+/// Maximum number of threads that serve the virtqueues of one process; there are fewer on a host
+/// with fewer CPUs. Each thread has a connection to every chunkserver.
 pub const VHOST_IO_THREADS_MAX: usize = 16;
 
 /// Timeout for one attempt of an MDS call. The SDK then tries another node.
@@ -108,8 +112,8 @@ pub const MDS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 pub const MDS_CALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest that `ogee volume why` watches a volume. It fits into `MDS_SLOW_ATTEMPT_TIMEOUT`.
 pub const IO_SAMPLE_MAX: Duration = Duration::from_secs(5);
-/// A recovery of the metadata skips a multiple of this many ids and attach epochs, which may have
-/// been in use.
+/// A recovery of the metadata advances ids and attach epochs by a multiple of this number, because
+/// the lost metadata may already have handed out the next values.
 pub const RECOVERY_IDS_SKIPPED: u64 = 1 << 20;
 /// Maximum number of current MDS nodes, and of MDS addresses in a client or configuration.
 pub const MDS_NODES_MAX: usize = 16;

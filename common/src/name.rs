@@ -33,7 +33,8 @@ pub fn staging_path(path: &str, tag: Option<&str>) -> String {
     format!("{}{suffix}", path.get(..room.max(folder)).unwrap_or(path))
 }
 
-/// The path from which [`staging_path`] has made this one.
+/// The inverse of [`staging_path`]: returns the path that a restore is filling this volume for, or
+/// `None` if `path` is not a staging name.
 pub fn staged_for(path: &str) -> Option<&str> {
     let (target, rest) = path.rsplit_once(STAGING)?;
     let is_tag = |tag: &str| !tag.is_empty() && tag.bytes().all(|b| b.is_ascii_hexdigit());

@@ -83,7 +83,7 @@ impl DiskId {
     /// snapshot, `@id:7` follows, and only opening a disk accepts that form.
     pub fn selector(self) -> VolumeRef {
         let path = VolumePath::parse(&format!("disk:{}", Self { snapshot: None, ..self }));
-        // Only a volume number of 0 has no such text.
+        // Parsing fails only for the invalid volume number 0. Fall back to `id:0` then.
         VolumeRef { path: path.unwrap_or_else(|_| self.numbers().path), ..self.numbers() }
     }
 

@@ -305,7 +305,8 @@ pub fn spawn_blocking<T: Send + 'static>(
     })
 }
 
-/// In a simulation, the calling work of [`spawn_blocking`] ends no sooner than `time` from now.
+/// Called from a closure that [`spawn_blocking`] runs. In a simulation, it delays that closure's
+/// result until at least `time` from now, as if the closure had blocked.
 pub fn block_for(time: Duration) {
     BLOCKED_FOR.set(BLOCKED_FOR.get().max(time));
 }
