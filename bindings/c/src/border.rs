@@ -15,7 +15,7 @@ pub(crate) fn guarded(body: impl FnOnce() -> Result<c_int>) -> c_int {
     catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(bug).unwrap_or_else(|error| report(&error))
 }
 
-/// Keeps the message, and returns the negative errno.
+/// Stores the error's message for `ogee_last_error`, and returns the negative errno.
 pub(crate) fn report(error: &Error) -> c_int {
     // This fails only in a thread that is exiting, whose thread-local storage is gone.
     let _ = LAST_ERROR.try_with(|last| last.replace(c_string(&error.to_string())));
@@ -68,7 +68,7 @@ pub(crate) unsafe fn text<'a>(text: *const c_char) -> Result<&'a str> {
     given(optional_text(text)?)
 }
 
-/// An array that ends with NULL. NULL itself is the empty one.
+/// Converts a NULL-terminated array of C strings. A NULL array counts as empty.
 pub(crate) unsafe fn array_of<T: From<String>>(mut next: *const *const c_char) -> Result<Vec<T>> {
     let mut all = vec![];
     while !next.is_null()
@@ -93,7 +93,8 @@ pub(crate) const fn limit_of(limit: usize) -> usize {
     if limit == 0 { usize::MAX } else { limit }
 }
 
-/// Refuses what cannot be the size of one of our structs, such as that of a pointer.
+/// Rejects a `struct_size` that none of our structs can have, for example because the caller took
+/// the size of a pointer.
 pub(crate) fn check_struct_size(size: usize) -> Result<()> {
     if (16..=4096).contains(&size) && size.is_multiple_of(8) {
         return Ok(());
@@ -101,8 +102,9 @@ pub(crate) fn check_struct_size(size: usize) -> Result<()> {
     Err(invalid(format!("{size} is not the size of this struct; use OGEE_INIT or sizeof")))
 }
 
-/// Copies a struct that may come from an older or a newer `ogee.h`. What the caller lacks is zero,
-/// and so is all of it for NULL. What this library lacks must be zero, so no option is ignored.
+/// Copies a struct from a caller that may have been built with an older or a newer `ogee.h`. Fields
+/// that the caller's version lacks are set to zero, as are all fields if the pointer is NULL.
+/// Fields that this library does not know must be zero, so that no option is silently ignored.
 ///
 /// `T` begins with `struct_size`, and all zeros are a valid `T`. It has no padding, or a later
 /// field could get an old program's garbage: `tests/manage.c` checks that.
@@ -124,7 +126,8 @@ pub(crate) unsafe fn optional_struct<T>(theirs: *const T) -> Result<Option<T>> {
     (!theirs.is_null()).then(|| struct_of(theirs)).transpose()
 }
 
-/// The start of an array in a form that a slice accepts. An empty one may be NULL.
+/// Returns a pointer from which a slice of `len` elements can be built. C may pass NULL for an
+/// empty array, but a slice needs a non-null pointer.
 pub(crate) fn start_of<T>(start: *const T, len: usize) -> Result<*mut T> {
     if len == 0 {
         return Ok(std::ptr::dangling_mut());

@@ -4,7 +4,8 @@
 //! Invariants: no panic leaves a function. Only the caller's own threads touch its buffers.
 
 #![allow(unsafe_code)]
-// Each function has the same contract, and does nothing unsafe but to follow its arguments.
+// All exported functions share one safety contract, which `ogee.h` states. Their only unsafe
+// operation is to dereference their arguments.
 #![allow(unsafe_op_in_unsafe_fn, clippy::missing_safety_doc, non_camel_case_types)]
 
 mod border;

@@ -23,7 +23,7 @@ type TaggedIo = BoxFuture<'static, (u64, Result<()>)>;
 
 struct Signal {
     descriptor: OwnedFd,
-    /// Saves the system call while the descriptor is readable anyway.
+    /// Whether the eventfd is already readable, in which case a wakeup skips the system call.
     is_set: AtomicBool,
 }
 
@@ -56,7 +56,9 @@ pub struct ogee_completion {
 }
 
 impl ogee_queue {
-    /// The first poll starts the IO. It also leaves the queue's waker, until the set polls it.
+    /// Starts an IO by polling it once, and adds it to the queue. That poll registers the queue's
+    /// waker, so progress makes the eventfd readable even before `ogee_queue_reap` has polled the
+    /// IO.
     fn submit(
         &self,
         tag: u64,

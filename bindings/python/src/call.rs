@@ -38,12 +38,12 @@ pub(crate) fn raised(py: Python<'_>, error: &ogee_sdk::Error) -> PyErr {
     made.map_or_else(|failure| failure, PyErr::from_value)
 }
 
-/// It starts with the first `wait` or `poll`.
+/// An SDK call as a Python object. Nothing runs until the first `wait` or `poll`.
 #[pyclass]
 pub(crate) struct Call {
     /// Never locked: the mutex only makes the class `Sync`.
     work: Mutex<Option<Work>>,
-    /// The process whose event loop has started it.
+    /// The id of the process whose event loop first polled the call, used to detect a fork.
     process: Option<u32>,
 }
 
@@ -93,7 +93,8 @@ impl Call {
         }
     }
 
-    /// The result in a tuple. After `None`, `wakeups` gets `tag` when it is time to poll again.
+    /// Polls the call once, and returns its result in a tuple if it has finished. Otherwise returns
+    /// `None`, and `wakeups` receives `tag` when the call should be polled again.
     fn poll(&mut self, wakeups: &Wakeups, tag: u64) -> PyResult<Option<(Py<PyAny>,)>> {
         let mut work = self.take()?;
         let waker = Waker::from(Arc::new(Announce { queue: Arc::clone(&wakeups.0), tag }));

@@ -111,7 +111,8 @@ impl Volume {
         len: usize,
         offset: u64,
     ) -> PyResult<impl Future<Output = ogee_sdk::Result<Vec<u8>>> + use<>> {
-        // An absurd length must not abort the interpreter.
+        // Reserve the memory fallibly, so that an absurd length raises `MemoryError` instead of
+        // aborting the interpreter.
         let mut data = Vec::new();
         data.try_reserve_exact(len).map_err(|error| PyMemoryError::new_err(error.to_string()))?;
         data.resize(len, 0_u8);
@@ -138,7 +139,8 @@ impl Volume {
         Ok(Call::new(self.reading(len, offset)?))
     }
 
-    /// Python may use the buffer while this waits, so it is filled in one step at the end.
+    /// Reads into the caller's buffer. Other Python code may use the buffer during the wait, so the
+    /// data is copied into it in one step at the end.
     fn read_into(&self, buffer: PyBuffer<u8>, offset: u64) -> PyResult<Call> {
         let work = self.reading(buffer.len_bytes(), offset)?;
         Ok(Call::then(work, move |py, data| buffer.copy_from_slice(py, &data)))
