@@ -53,8 +53,9 @@ impl std::fmt::Display for Origin {
 pub struct VolumeInfo {
     /// Survives renames and rollbacks, and is never used again.
     pub id: u64,
-    /// As in the names of sockets: `3f9a1c2e77b04d15-12`. These are its cluster and its id, unless
-    /// it has adopted the disk id of its origin.
+    /// The volume's permanent id, which also appears in the names of sockets:
+    /// `3f9a1c2e77b04d15-12`. It consists of the cluster's prefix and the volume's id, unless a
+    /// restored or mirrored volume has adopted the disk id of its origin.
     pub disk_id: String,
     /// What it was restored or mirrored from.
     pub origin: Option<Origin>,
@@ -88,14 +89,15 @@ pub struct VolumeInfo {
     pub labels: BTreeMap<String, String>,
     /// Its rate limits.
     pub limits: Limits,
-    /// Those of its tenant, which only an admin can change. The lower of the two holds.
+    /// The rate limits that its tenant imposes, which only an admin can change. The lower of these
+    /// and `limits` applies.
     pub ceiling: Limits,
     /// When it was created.
     pub created_unix_ms: u64,
     /// The number of its snapshots.
     pub snapshots: u32,
-    /// The `volume@snapshot` that it shares data with, as that is called now, or empty. A
-    /// clone of a live volume names no snapshot. What is deleted appears as `id:N`.
+    /// For a clone, the current name of the `volume@snapshot` that it shares data with; otherwise
+    /// empty. A clone of a live volume names only the volume. A deleted source appears as `id:N`.
     pub parent: String,
     /// The id of that volume.
     pub parent_volume_id: Option<u64>,
@@ -115,7 +117,8 @@ pub struct VolumeInfo {
     pub flatten_done: u32,
     /// All parts of a running flatten, or 0. Listings leave it 0.
     pub flatten_total: u32,
-    /// For how long the trash keeps it, if that differs from the cluster's time. Not in listings.
+    /// How many hours the trash keeps the volume after its deletion, if that differs from the
+    /// cluster's setting. Listings leave it out.
     pub trash_hours: Option<u32>,
     /// The backup that a lazily restored volume still reads from, or empty.
     pub backup: String,
@@ -205,7 +208,8 @@ pub struct VolumePage {
 pub struct SnapshotInfo {
     /// Later snapshots have higher ids. An id is never used again.
     pub id: u64,
-    /// Its cluster, its volume and its id: `3f9a1c2e77b04d15-12@7`. Or the id that it has adopted.
+    /// The snapshot's permanent id, made of the cluster's prefix, the volume's id and its own id:
+    /// `3f9a1c2e77b04d15-12@7`. It may instead have adopted an id from another cluster.
     pub disk_id: String,
     /// The disk id of its volume.
     pub volume_disk_id: String,
@@ -223,15 +227,18 @@ pub struct SnapshotInfo {
     pub labels: BTreeMap<String, String>,
     /// When it was taken.
     pub created_unix_ms: u64,
-    /// False while the cluster shuts out a client that did not answer. Reads and clones wait.
+    /// False while the cluster is still blocking the delayed writes of a client that did not
+    /// respond when the snapshot was taken. Reads and clones of the snapshot wait until then.
     pub ready: bool,
     /// How many other volumes share its data, also those in the trash.
     pub clones: u32,
-    /// What made it exact: `quiesced`, `detached` or `bypassed`.
+    /// How writes were stopped for the snapshot: `quiesced` (the writer paused), `detached` (there
+    /// was no writer) or `bypassed` (the writer did not respond, so the chunkservers refused its
+    /// late writes).
     pub consistency: String,
     /// Snapshots with the same number were taken at one moment.
     pub group: Option<u64>,
-    /// How many those were; 0 without a group.
+    /// The number of snapshots that were taken together in `group`; 0 without a group.
     pub group_size: u32,
     /// Every tenant may read and clone it.
     pub shared: bool,
@@ -275,7 +282,8 @@ impl SnapshotInfo {
 pub struct Deleted {
     /// Until when the trash keeps it; 0 if it is gone permanently.
     pub until_unix_ms: u64,
-    /// The volume was taken from a client, and some replicas are down and do not know that yet.
+    /// True if the volume was taken from a client by force, and some replicas are down and so do
+    /// not yet refuse that client's writes.
     pub unfenced: bool,
 }
 
@@ -319,11 +327,12 @@ pub struct TrashItem {
     pub rolled_back_to: Option<String>,
     /// Its size.
     pub size_bytes: u64,
-    /// Space on all disks that only this item needs, once that is counted.
+    /// The space, including all replicas, that purging this item would free. Absent until it has
+    /// been counted.
     pub held_bytes: Option<u64>,
     /// When it was deleted.
     pub deleted_unix_ms: u64,
-    /// When it goes permanently, unless a disk fills up before.
+    /// When the item will be deleted permanently. That may happen earlier if a disk fills up.
     pub until_unix_ms: u64,
 }
 
@@ -394,13 +403,14 @@ pub struct PoolInfo {
     pub compressing: u32,
     /// Its replication groups.
     pub copysets: u32,
-    /// How many the operator has asked for. 0: the number grows with the disks.
+    /// The number of copysets that the operator has asked for. With 0, the number grows with the
+    /// disks.
     pub copysets_wanted: u32,
-    /// Those that still have fewer or more than `replicas`.
+    /// The number of copysets that still have fewer or more replicas than `replicas`.
     pub copysets_changing: u32,
     /// Its disks.
     pub chunkservers: u32,
-    /// Their zones.
+    /// The number of zones that its disks are in.
     pub zones: u32,
 }
 
@@ -454,10 +464,10 @@ pub struct Extent {
 pub struct RateLimit {
     /// The sustained rate; 0 is no limit. For bytes at least 65,536.
     pub rate: u64,
-    /// A higher rate that is allowed after a rest, or 0.
+    /// A higher rate that is allowed after the volume has been idle, or 0 for none.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub burst: u64,
-    /// For how long that is allowed, 1 to 3,600.
+    /// How many seconds a burst may last, 1 to 3,600.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub burst_seconds: u32,
 }

@@ -27,7 +27,7 @@ pub struct MovePlan {
     pub room_bytes: u64,
     /// What it is a clone of, or empty.
     pub parent: String,
-    /// The same for people: a deleted parent has its last name instead of its id.
+    /// `parent` for display: a deleted parent appears under its last name instead of its id.
     pub parent_name: String,
     /// Whether it will share the data of `parent` with other clones in the new pool.
     pub stays_clone: bool,

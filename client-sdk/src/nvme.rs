@@ -18,12 +18,13 @@ use std::time::Duration;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct NvmeExportInfo {
-    /// Calls take it as `export:ID`.
+    /// The export's id. To select the export in a call, write `export:ID`.
     pub id: u64,
     /// The subsystem's name. No other export ever has it, not even one of the same volume. It may
     /// change, with `uuid`, when a former host is allowed again.
     pub nqn: String,
-    /// Of the namespace. A host has the disk at `/dev/disk/by-id/nvme-uuid.UUID`.
+    /// The UUID of the NVMe namespace. On a host, the disk appears as
+    /// `/dev/disk/by-id/nvme-uuid.UUID`.
     pub uuid: String,
     /// The present path of its volume.
     pub volume: String,
@@ -39,11 +40,12 @@ pub struct NvmeExportInfo {
     pub read_only: bool,
     /// Whether several hosts may write.
     pub shared: bool,
-    /// IO is possible, and each gateway that is up knows the last change.
+    /// Whether hosts can do IO, and every running gateway knows the export's latest settings.
     pub serving: bool,
     /// What is wrong and what to do, or empty.
     pub problem: String,
-    /// The gateway that does the IO. A snapshot has none, because all its paths do.
+    /// The gateway that serves the volume's IO. A snapshot has no owner, because all its gateways
+    /// serve reads.
     pub owner: Option<String>,
     /// A host should connect to all of these.
     pub paths: Vec<NvmePath>,
@@ -63,7 +65,7 @@ pub struct NvmePath {
     pub address: String,
     /// Its TCP port.
     pub port: u16,
-    /// Whether the MDS hears it.
+    /// Whether the gateway is in contact with the MDS.
     pub up: bool,
     /// Whether it does the IO of the volume.
     pub owner: bool,
@@ -87,7 +89,7 @@ pub struct NvmeHost {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct NvmeGatewayInfo {
-    /// It stays through restarts.
+    /// The gateway's id, which does not change when it restarts.
     pub id: u64,
     /// Its name.
     pub name: String,
@@ -95,7 +97,7 @@ pub struct NvmeGatewayInfo {
     pub address: String,
     /// Its TCP port.
     pub port: u16,
-    /// Whether the MDS hears it.
+    /// Whether the gateway is in contact with the MDS.
     pub up: bool,
     /// The number of exports that have a path here.
     pub exports: u32,

@@ -56,7 +56,8 @@ pub struct PolicyInfo {
     pub open_runs: Vec<PolicyRun>,
     /// Of the runs that have ended, the one that began last.
     pub ended_run: Option<PolicyRun>,
-    /// If it keeps both: the oldest open run of snapshots. The others are those of backups.
+    /// If the policy keeps both snapshots and backups, this is its oldest unfinished snapshot run,
+    /// and the other fields describe its backup runs.
     pub snapshot_run: Option<PolicyRun>,
     /// When it was created.
     pub created_unix_ms: u64,
@@ -64,7 +65,8 @@ pub struct PolicyInfo {
     pub next_due_unix_ms: u64,
     /// When the last run without a failure began; 0 if there is none.
     pub succeeded_unix_ms: u64,
-    /// A site task has run after the runs that had ended by then.
+    /// The last site task, which writes a site record to the backup repository, covers all runs
+    /// that had ended by this time.
     pub site_unix_ms: u64,
 }
 

@@ -10,9 +10,10 @@ use serde::Deserialize;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PoolChanges {
-    /// Copies of all data, each in another zone. 2 need an arbiter to survive a failure.
+    /// The number of copies of all data, each in a different zone. With 2, an arbiter is needed to
+    /// survive a failure.
     pub replicas: Option<u32>,
-    /// Their number can only rise. With 0 it grows with the disks.
+    /// The number of copysets, which can only rise. With 0 it grows with the number of disks.
     pub copysets: Option<u32>,
     /// Accepts that a pool of one replica survives no failure. The status then does not report
     /// that, and its IO may pause for the maintenance of a host. More replicas reset it.

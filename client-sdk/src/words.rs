@@ -64,7 +64,7 @@ words! {
         Paused,
         /// The primary is demoted, and the secondary has all its writes.
         HandedOver,
-        /// Both sites are primary. At most one is known to be written.
+        /// Both sites are primary, but at most one of them is known to have been written since.
         TwoPrimaries,
         /// Both sites have writes that the other lacks.
         SplitBrain,

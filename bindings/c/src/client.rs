@@ -33,7 +33,8 @@ pub const OGEE_SHALLOW: u32 = 128;
 /// A connection to a cluster.
 pub struct ogee_client(pub(crate) Client);
 
-/// How to reach a cluster. What is NULL is found as the ogee command finds it.
+/// How to reach a cluster. For a field that is NULL, the library uses the same default as the ogee
+/// command.
 #[repr(C)]
 pub struct ogee_config {
     /// Set by OGEE_INIT.
@@ -55,7 +56,7 @@ pub struct ogee_config {
     pub io_timeout_ms: u64,
 }
 
-/// Gets one string.
+/// A callback that receives one string.
 pub type ogee_text_callback =
     Option<unsafe extern "C" fn(text: *const c_char, context: *mut c_void) -> c_int>;
 
@@ -85,7 +86,8 @@ fn give(id: u64, place: Option<&mut u64>) -> c_int {
     0
 }
 
-/// One line about this thread's last failure. It is valid until its next one.
+/// Returns a one-line message about this thread's last failed call. The string is valid until
+/// another call fails on this thread.
 #[unsafe(no_mangle)]
 pub extern "C" fn ogee_last_error() -> *const c_char {
     LAST_ERROR.try_with(|last| last.borrow().as_ptr()).unwrap_or(c"".as_ptr())
@@ -130,8 +132,9 @@ pub unsafe extern "C" fn ogee_connect(
     })
 }
 
-/// Makes a second client on the same connection, which alone has one more key. `secret` is what the
-/// key's file would hold. Free both with ogee_disconnect.
+/// Creates a second client that shares the connection and has one more encryption key; the original
+/// client does not get the key. `secret` has the format of a key file. Free both clients with
+/// ogee_disconnect.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_with_key(
     client: Option<&ogee_client>,
@@ -147,7 +150,7 @@ pub unsafe extern "C" fn ogee_with_key(
     })
 }
 
-/// Frees a client, or NULL. Its open volumes continue.
+/// Frees a client. NULL is allowed. Volumes that the client has opened stay usable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_disconnect(client: Option<Box<ogee_client>>) -> c_int {
     guarded(|| {

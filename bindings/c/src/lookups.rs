@@ -37,11 +37,11 @@ pub struct ogee_info {
     pub hosts: *const *const c_char,
     /// The volume's rate limits; NULL for a snapshot.
     pub limits: *const ogee_limits,
-    /// All that is known about it.
+    /// All details of the volume or snapshot, as JSON.
     pub json: *const c_char,
 }
 
-/// Gets one volume or snapshot.
+/// A callback that receives one volume or snapshot.
 pub type ogee_info_callback =
     Option<unsafe extern "C" fn(info: *const ogee_info, context: *mut c_void) -> c_int>;
 
@@ -50,9 +50,9 @@ pub type ogee_info_callback =
 pub struct ogee_list_options {
     /// Set by OGEE_INIT.
     pub struct_size: usize,
-    /// They are below this folder. A missing one counts as empty.
+    /// Lists only volumes below this folder. A missing folder counts as empty.
     pub folder: *const c_char,
-    /// They have all these labels.
+    /// Lists only volumes that have all these labels.
     pub labels: *const *const c_char,
     /// Continues a listing after the volume of this name.
     pub after: *const c_char,
@@ -127,8 +127,9 @@ pub unsafe extern "C" fn ogee_cluster_id(
     guarded(|| Ok(given(callback)?(c_string(&given(client)?.0.cluster_id()?).as_ptr(), context)))
 }
 
-/// Shows what a disk id means here, such as "id:12"; that may be deleted. For an id of another
-/// cluster that nothing here has adopted, this is 0 and the callback is not called.
+/// Resolves a disk id to a volume or snapshot of this cluster, which may have been deleted, and
+/// passes a selector such as "id:12" to the callback. If the id is from another cluster and no
+/// volume here has adopted it, returns 0 without calling the callback.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_resolve_disk(
     client: Option<&ogee_client>,

@@ -47,11 +47,11 @@ pub struct ogee_queue {
 /// The end of one asynchronous IO.
 #[repr(C)]
 pub struct ogee_completion {
-    /// As given at its start.
+    /// The tag that was passed when the IO was started.
     pub tag: u64,
     /// 0, or a negative errno.
     pub result: c_int,
-    /// 0.
+    /// Always 0.
     pub reserved: u32,
 }
 
@@ -85,7 +85,8 @@ impl ogee_queue {
     }
 }
 
-/// Makes a queue. An IO that is started with 0 completes there exactly once, also if it is invalid.
+/// Creates a completion queue. If an ogee_aio_ function returns 0, its IO completes on the queue
+/// exactly once, even if the IO is invalid.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_queue_new(queue: Option<&mut *mut ogee_queue>) -> c_int {
     guarded(|| {
@@ -104,8 +105,8 @@ pub unsafe extern "C" fn ogee_queue_new(queue: Option<&mut *mut ogee_queue>) -> 
     })
 }
 
-/// Frees a queue, or NULL. Its reads are cancelled, and their buffers are yours. Its writes
-/// continue.
+/// Frees a queue. NULL is allowed. Pending reads are cancelled, and their buffers may be reused at
+/// once. Pending writes continue.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_queue_free(queue: Option<Box<ogee_queue>>) -> c_int {
     guarded(|| {

@@ -13,7 +13,7 @@ use std::io::{IoSlice, IoSliceMut};
 /// An open volume or snapshot.
 pub struct ogee_volume(pub(crate) Volume);
 
-/// Gets one range. With `is_zero` it reads as zeros.
+/// A callback that receives one range. If `is_zero` is set, the range reads as zeros.
 pub type ogee_extent_callback = Option<
     unsafe extern "C" fn(offset: u64, len: u64, is_zero: bool, context: *mut c_void) -> c_int,
 >;

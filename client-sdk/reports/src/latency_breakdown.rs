@@ -13,7 +13,7 @@ use ogee_proto::mds::{ClientSample, DiskLoad, IoSample, LoopLag, RequestTimes};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
-/// Where time goes. The number is a chunkserver.
+/// A cause of IO latency. The number in a variant is a chunkserver's id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, utoipa::ToSchema)]
 #[serde(tag = "cause", content = "chunkserver", rename_all = "kebab-case")]
 pub enum DelayCause {

@@ -10,10 +10,10 @@ use utoipa::ToSchema;
 #[schema(as = MirrorSummary)]
 pub struct MirrorSummaryView {
     pub peer: String,
-    /// With demoted ones.
+    /// The number of volumes that are primary at this site, including demoted ones.
     pub primaries: u32,
     pub secondaries: u32,
-    /// Their number in each state that has any.
+    /// The number of mirrored volumes in each state. States without volumes are left out.
     pub volumes: BTreeMap<String, u32>,
     /// The greatest lag, without mirrors that have ended or are handed over.
     pub lag_ms: Option<u64>,

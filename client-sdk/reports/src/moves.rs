@@ -26,7 +26,7 @@ pub struct MovesView {
     pub moves: Vec<MoveView>,
     /// Replicas to replace, add or remove, which have no move yet.
     pub waiting: u32,
-    /// Those of them that no disk can take.
+    /// The number of waiting replicas that no disk can take.
     pub stranded: u32,
     pub bytes_left: u64,
     pub bytes_per_second: u64,
@@ -86,11 +86,12 @@ pub struct RebalanceView {
     pub bytes: u64,
     /// Running moves of any kind.
     pub running: u32,
-    /// Lost or drained replicas without a move. They come first.
+    /// Replicas of lost or drained disks whose move has not started. They move before any
+    /// rebalancing.
     pub waiting: u32,
     /// A disk is down or has just started, so its pool has no plan yet.
     pub waits: bool,
-    /// Of running and planned moves.
+    /// The bytes that running and planned moves have yet to copy.
     pub bytes_left: u64,
     pub bytes_per_second: u64,
     pub limit_bytes_per_second: u64,

@@ -270,11 +270,12 @@ struct ChunkserverFields {
     copysets: u32,
     leaders: u32,
     silent_ms: u64,
-    /// The worst that is known of it, for people.
+    /// A description of the disk's most serious known problem.
     disk_error: String,
     /// Pages that have lately had read errors or wrong checksums.
     bad_pages: u64,
-    /// `silent`, `asked`, `lost`, `failing` or `flapping` if it is out, otherwise empty.
+    /// Why the chunkserver is marked out: `silent`, `asked`, `lost`, `failing` or `flapping`. Empty
+    /// if it is not out.
     #[serde(getter = "out_word")]
     out: String,
     /// The disk accepts no new data.

@@ -10,8 +10,8 @@ use utoipa::ToSchema;
 /// The load and the space of a volume, with those of its snapshots.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, ToSchema)]
 pub struct UsageView {
-    /// On all disks, so with replicas. A clone does not count what it shares with its parent. Null
-    /// until a disk has been counted.
+    /// The space that the volume takes on all disks, including replicas. A clone does not count
+    /// what it shares with its parent. Null until a disk has been counted.
     pub stored_bytes: Option<u64>,
     /// This and the other rates are averages over about three seconds.
     pub read_iops: u64,

@@ -50,14 +50,15 @@ pub struct MirrorInfo {
     pub interval_seconds: u32,
     /// The secondary has all writes from before this time, by this site's clock.
     pub as_of_unix_ms: Option<u64>,
-    /// How long ago that is. A forced promotion loses the writes of this time. Both are `None`
-    /// before the first sync, and while a step of this site's clock has made them unknown.
+    /// The age of `as_of_unix_ms`. A forced promotion loses the writes of this period. Both fields
+    /// are `None` before the first sync, and while a jump of this site's clock has made them
+    /// unknown.
     pub lag_ms: Option<u64>,
     /// At the secondary: the name of the snapshot with the last whole sync.
     pub snapshot: Option<String>,
     /// At the secondary: the offset that a running sync has reached.
     pub done_bytes: u64,
-    /// Where that sync ends; 0 if none runs.
+    /// The offset at which the running sync ends; 0 if none is running.
     pub total_bytes: u64,
     /// At the secondary: the last sync of its whole group.
     pub last_sync: Option<MirrorSyncStats>,
@@ -101,7 +102,7 @@ impl MirrorVerification {
 pub struct MirrorSyncStats {
     /// The changed pages.
     pub data_bytes: u64,
-    /// What they took on the link.
+    /// The bytes that were sent over the network for the changed pages.
     pub wire_bytes: u64,
     /// The duration of the sync in milliseconds.
     pub millis: u64,
@@ -310,7 +311,8 @@ pub struct MirrorChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[non_exhaustive]
 pub struct MirrorOutcome {
-    /// If present, the action is not done. Repeat it with `since_unix_ms`.
+    /// What the action is still waiting for, or absent if it is done. To keep waiting, repeat the
+    /// call with `since_unix_ms`.
     pub waits_for: Option<String>,
     /// Identifies the start of the wait. It may be ahead of the wall clock.
     pub since_unix_ms: u64,

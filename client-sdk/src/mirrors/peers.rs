@@ -19,13 +19,15 @@ pub struct PeerInfo {
     pub cluster: String,
     /// How far the pairing is.
     pub state: PeerState,
-    /// Where we connect.
+    /// The addresses at which this cluster connects to the peer.
     pub addresses: Vec<String>,
-    /// Our admin has set those. Otherwise the peer tells them.
+    /// Whether an admin of this cluster has set `addresses`. Otherwise the peer announces them.
     pub fixed_addresses: bool,
-    /// Where it should connect; empty for the addresses of our snapclones.
+    /// The addresses at which the peer should connect to this cluster. If empty, it uses those of
+    /// this cluster's snapclone daemons.
     pub advertised: Vec<String>,
-    /// Of both keys, so both sites show the same. Empty without keys.
+    /// A fingerprint of both clusters' keys, so that both sites show the same value. Empty until
+    /// there are keys.
     pub fingerprint: String,
     /// When it was paired, or 0.
     pub paired_unix_ms: u64,
@@ -33,9 +35,9 @@ pub struct PeerInfo {
     pub token_expires_unix_ms: Option<u64>,
     /// Whether our last connection to it has worked.
     pub reachable: bool,
-    /// Why not; empty before the first attempt.
+    /// Why the last connection to the peer failed; empty before the first attempt.
     pub error: String,
-    /// That error lasts until an admin acts.
+    /// Whether `error` is a refusal that persists until an admin acts.
     pub refused: bool,
 }
 

@@ -11,9 +11,11 @@ use serde::{Deserialize, Serialize};
 pub struct SecondarySettings {
     /// The peer's name.
     pub peer: String,
-    /// Comes before their paths. If it is empty, they keep their paths.
+    /// The folder that is prepended to the paths of the peer's volumes. If it is empty, they keep
+    /// their paths.
     pub folder: String,
-    /// For new volumes. If it is empty, the pool of the same name, or the only one.
+    /// The pool for newly mirrored volumes. If it is empty, a volume goes to the pool with the same
+    /// name as at the source, or to the only pool.
     pub pool: String,
     /// The syncs that stay as snapshots.
     pub keep: Keep,
@@ -21,7 +23,7 @@ pub struct SecondarySettings {
     pub time_zone: String,
     /// Bytes per second on the link; 0 is no limit.
     pub bandwidth: u64,
-    /// This site pulls nothing.
+    /// Whether this site has stopped fetching changes from the peer.
     pub paused: bool,
 }
 
@@ -39,9 +41,10 @@ impl SecondarySettings {
 pub struct SecondaryChanges {
     /// Comes before the paths of the peer's volumes; may be empty.
     pub folder: Option<String>,
-    /// For new volumes; empty chooses by name.
+    /// The pool for newly mirrored volumes. If it is empty, a volume goes to the pool with the same
+    /// name as at the source, or to the only pool.
     pub pool: Option<String>,
-    /// Replaces all rules. The syncs that the new ones do not keep are deleted.
+    /// Replaces all retention rules. Snapshots of syncs that the new rules do not keep are deleted.
     pub keep: Option<Keep>,
     /// The IANA zone in which the periods of `keep` begin, such as `Europe/Berlin`.
     pub time_zone: Option<String>,
