@@ -71,7 +71,7 @@ async fn write_image(context: &Context, args: &BackupExportArgs) -> Result<()> {
     let index =
         with_any_cluster(context, async |asker| repo.resolve_to_restore(&args.backup, asker).await)
             .await?;
-    let device = open(context, repo, &index).await?;
+    let device = open(context, repo.clone(), &index).await?;
     request.snapshot = Some(index.snapshot.clone());
     let mut signals = StopSignals::listen()?;
     let target = find_target(&request, &mut signals).await?;
@@ -83,15 +83,22 @@ async fn write_image(context: &Context, args: &BackupExportArgs) -> Result<()> {
         start: clock::now(),
     };
     let progress = Progress::new("export", index.size_bytes, context.out.json);
-    let advice = index.damage_advice();
     let source = ExportSource { device: AnyDevice::new(device.clone()), since: None };
     let written = write_until(&source, target, &request, &progress, &mut signals).await;
     progress.finish();
-    let explain = |error| match device.take_failure() {
-        Some(e) if e.kind == RepoErrorKind::Corrupt => repo_failed(e).followed_by(&advice),
-        cause => cause.map_or(error, repo_failed),
-    };
-    exported.report(context, written.map_err(explain)?)
+    match (written, device.take_failure()) {
+        (Ok(written), _) => exported.report(context, written),
+        (Err(_), Some(cause)) if cause.kind == RepoErrorKind::Corrupt => {
+            repo.mark_damaged(&index.key()).await;
+            if context.names_cluster()
+                && let Ok(mds) = context.mds()
+            {
+                repo.report_loss(&index.key(), &mds, &args.repo.repo).await;
+            }
+            Err(repo_failed(cause).followed_by(&index.damage_advice()))
+        }
+        (Err(error), cause) => Err(cause.map_or(error, repo_failed)),
+    }
 }
 
 pub(super) async fn serve(context: &Context, args: BackupServeArgs) -> Result<()> {

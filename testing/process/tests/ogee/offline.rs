@@ -18,6 +18,8 @@ fn backups_open_without_a_cluster() {
     cluster.answer(&["image", "import", "disk.raw", "vm1", "--format", "raw"]);
     cluster.answer(&["backup", "init", "--repo", &repo]);
     cluster.answer(&["backup", "create", "vm1", "--repo", &repo]);
+    let listed = cluster.answer(&["backup", "ls", "--repo", &repo]);
+    let id = listed[0]["backup"].as_str().expect("an id");
     cluster.down().expect("down");
     let ogee = |words: &[&str]| {
         let mut command = cluster.command(&[&["backup"], words, &["--repo", &repo]].concat());
@@ -48,10 +50,13 @@ fn backups_open_without_a_cluster() {
     let largest = blocks.iter().max_by_key(|file| file.metadata().expect("a file").len());
     std::fs::remove_file(largest.expect("a block")).expect("removed");
     for name in ["damaged.raw", "damaged.vmdk"] {
-        let words = ["export", "vm1", name];
+        let words = ["export", id, name];
         let said = one_line(&ogee(&words).output().expect("ran"), &words, 1);
         assert!(said.contains("a block of the backup is missing"), "{said}");
         assert!(said.contains("choose another: ogee backup ls"), "{said}");
         assert!(!cluster.path(name).exists());
     }
+    let listing = ogee(&["ls"]).output().expect("ran").stdout;
+    let listing = String::from_utf8_lossy(&listing);
+    assert!(listing.contains("damaged"), "{listing}");
 }
