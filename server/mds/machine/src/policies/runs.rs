@@ -422,11 +422,16 @@ impl Runs<'_, '_> {
             }
             progress.open_runs.remove(&number);
             run.ended_unix_ms = self.now_unix_ms;
+            let is_newest = progress.ended_run.is_none_or(|known| known.number < number);
             if run.done == run.total {
                 progress.failure.take_if(|failure| failure.run < number);
-                progress.succeeded_unix_ms = run.began_unix_ms;
+                // The newest run always sets the time, because the stored time may come from a
+                // clock that was far ahead.
+                if is_newest || progress.succeeded_unix_ms < run.began_unix_ms {
+                    progress.succeeded_unix_ms = run.began_unix_ms;
+                }
             }
-            if progress.ended_run.is_none_or(|known| known.number < number) {
+            if is_newest {
                 progress.ended_run = Some(run);
             }
             // Update the site record even after a run without volumes, so that it shows that they

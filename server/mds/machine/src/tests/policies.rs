@@ -214,6 +214,19 @@ fn a_failure_stays_until_a_whole_run_has_succeeded() {
 }
 
 #[test]
+fn the_last_success_is_the_newest_successful_run_in_whatever_order_runs_end() {
+    for (end, winner) in [(TaskEnd::Done, 2), (TaskEnd::Failed, 1)] {
+        let mut fleet = Fleet::new(policy("p"));
+        fleet.begin(None, &[&[1]]);
+        fleet.begin(None, &[&[2]]);
+        let began_unix_ms = fleet.progress().open_runs[&winner].began_unix_ms;
+        fleet.end(1, end);
+        fleet.finish();
+        assert_eq!(fleet.progress().succeeded_unix_ms, began_unix_ms);
+    }
+}
+
+#[test]
 fn a_corrected_policy_corrects_its_queued_tasks_and_nothing_overwrites_it() {
     let mut fleet = Fleet::new(policy("p"));
     fleet.begin(None, &[&[1]]);
