@@ -283,7 +283,8 @@ pub(crate) async fn gc(context: &Context, args: &GcArgs) -> Result<()> {
         let backups = counted(report.damaged.len() as u64, "backup");
         context.out.warn(&format!(
             "the storage has lost blocks of {backups}, such as {first}; check that nothing expires \
-             its objects, and back up again; see: ogee backup ls"
+             its objects, and back up again; see: ogee backup ls{}",
+            args.repo.words(context)
         ));
     }
     context.out.result(&report, gc_text)

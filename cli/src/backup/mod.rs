@@ -143,7 +143,8 @@ impl BackupCommand {
 
 pub(crate) async fn run(context: &Context, mut command: BackupCommand) -> Result<()> {
     command.repo_args().apply_default(context).await?;
-    match command {
+    let options = command.repo_args().words(context);
+    let done = match command {
         BackupCommand::Init(args) => init::run(context, &args).await,
         BackupCommand::Create(args) => create::run(context, args).await,
         BackupCommand::Restore(args) => Box::pin(run_restore(context, *args)).await,
@@ -160,5 +161,6 @@ pub(crate) async fn run(context: &Context, mut command: BackupCommand) -> Result
         BackupCommand::Lock(args) => maintenance::lock(context, &args).await,
         BackupCommand::Rewind(args) => maintenance::rewind(context, &args).await,
         BackupCommand::Profile(command) => profile::run(context, command).await,
-    }
+    };
+    done.map_err(|error| error.with_options_for(repo_args::LIST_COMMAND, &options))
 }

@@ -18,6 +18,10 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+/// The command that errors recommend for finding a backup. It works only with the options that
+/// name the repository, which [`CliError::with_options_for`] inserts.
+pub(crate) const LIST_COMMAND: &str = "ogee backup ls";
+
 /// Options that name a repository.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct RepoArgs {
@@ -119,29 +123,35 @@ impl RepoArgs {
     }
 
     pub(crate) async fn open(&self, context: &Context) -> Result<Repository> {
-        self.location(context).await?.open().await.map_err(|e| self.not_opened(e))
+        self.location(context).await?.open().await.map_err(|e| self.not_opened(context, e))
     }
 
     /// Opens the repository even if an attacker has overwritten or deleted its description.
     pub(crate) async fn open_for_maintenance(&self, context: &Context) -> Result<Repository> {
-        self.location(context).await?.open_for_maintenance().await.map_err(|e| self.not_opened(e))
+        self.location(context)
+            .await?
+            .open_for_maintenance()
+            .await
+            .map_err(|e| self.not_opened(context, e))
     }
 
-    fn not_opened(&self, error: RepoError) -> CliError {
+    fn not_opened(&self, context: &Context, error: RepoError) -> CliError {
         let is_missing = error.kind == RepoErrorKind::NoRepository;
         let error = repo_failed(error);
         if is_missing {
-            error.with_advice(&format!("to create a new one: ogee backup init{}", self.words()))
+            let options = self.words(context);
+            error.with_advice(&format!("to create a new one: ogee backup init{options}"))
         } else {
             error.within(format!("open repository {}", self.repo))
         }
     }
 
-    /// The options, formatted for pasting into a shell.
-    fn words(&self) -> String {
+    /// The options, formatted for pasting into a shell. Each has a space before it.
+    pub(crate) fn words(&self, context: &Context) -> String {
         let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let options = [
             ("repo", Some(self.repo.clone())),
+            ("repo-config", path(&context.global.repo_config)),
             ("key-file", path(&self.key_file)),
             ("endpoint", self.endpoint.clone()),
             ("region", self.region.clone()),

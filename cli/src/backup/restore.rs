@@ -173,8 +173,10 @@ async fn restore_here(
     // restore, whose guest would run into the damage; a full restore finds it while copying.
     if args.lazy && repo.is_damaged(&index.key()).await.unwrap_or(false) {
         context.out.warn(&format!(
-            "backup {} was found damaged, so the guest may get IO errors; see: ogee backup ls {}",
-            index.id, index.disk
+            "backup {} was found damaged, so the guest may get IO errors; see: ogee backup ls {}{}",
+            index.id,
+            index.disk,
+            args.repo.words(context)
         ));
     }
     let mut size_bytes_before = None;

@@ -9,7 +9,7 @@ use super::state::{self, NAME_SUFFIX, folder_of};
 use super::tools::{random_uuid, virsh};
 use super::volumes::{claim, look_up, owner_of, refuse_in_use};
 use super::xml::Domain;
-use crate::backup::repo_args::{ReadArgs, RepoArgs, repo_failed};
+use crate::backup::repo_args::{LIST_COMMAND, ReadArgs, RepoArgs, repo_failed};
 use crate::backup::{back_up_vm, restore_eagerly};
 use crate::error::{CliError, ErrorKind};
 use crate::output::{date, joined};
@@ -106,7 +106,9 @@ pub(super) async fn restore(context: &Context, mut args: RestoreArgs) -> Result<
     args.repo.present.apply_default(context).await?;
     let host = VmHost::new(context, &args.vm.control)?;
     let mds = host.cluster.mds();
-    let (repo, backups) = find_backups(context, mds, &args).await?;
+    let complete =
+        |error: CliError| error.with_options_for(LIST_COMMAND, &args.repo.words(context));
+    let (repo, backups) = find_backups(context, mds, &args).await.map_err(complete)?;
     let state_backup = backups.last().expect("the backup of the state volume comes last");
     let original = state_backup.settings.owner().cloned().ok_or(fail::failure("it has no VM"))?;
     if let Some(copy) = &args.copy
@@ -119,7 +121,7 @@ pub(super) async fn restore(context: &Context, mut args: RestoreArgs) -> Result<
         steps.push(plan(mds, index, &original, &args).await?);
     }
     let volumes = restore_volumes(context, &args, &repo, backups.iter().zip(steps)).await;
-    let volumes = volumes.map_err(|error| match args.replace {
+    let volumes = volumes.map_err(complete).map_err(|error| match args.replace {
         true => error.followed_by("do not start the VM before this command has succeeded"),
         false => error,
     })?;

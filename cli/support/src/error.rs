@@ -79,6 +79,14 @@ impl CliError {
         Self { kind: self.kind, reason: self.reason, context, source: None }
     }
 
+    /// Flattens the chain and inserts `options` after each mention of `command`. This completes the
+    /// advice of a library, which does not know the options that the user has given.
+    #[must_use]
+    pub fn with_options_for(self, command: &str, options: &str) -> Self {
+        let context = self.chain().replace(command, &format!("{command}{options}"));
+        Self { kind: self.kind, reason: self.reason, context, source: None }
+    }
+
     /// Returns the class of the error.
     pub const fn kind(&self) -> ErrorKind {
         self.kind

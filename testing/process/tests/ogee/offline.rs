@@ -53,7 +53,7 @@ fn backups_open_without_a_cluster() {
         let words = ["export", id, name];
         let said = one_line(&ogee(&words).output().expect("ran"), &words, 1);
         assert!(said.contains("a block of the backup is missing"), "{said}");
-        assert!(said.contains("choose another: ogee backup ls"), "{said}");
+        assert!(said.contains(&format!("choose another: ogee backup ls --repo {repo} ")), "{said}");
         assert!(!cluster.path(name).exists());
     }
     let listing = ogee(&["ls"]).output().expect("ran").stdout;
