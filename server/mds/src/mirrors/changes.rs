@@ -360,9 +360,14 @@ impl MirrorChanges {
             let nothing = MirrorRefusal::NotMirrored { what: "this".to_owned() };
             return Err(unfit.pop().unwrap_or(nothing).into());
         }
-        if !needs_all && matches!(request.action(), MirrorAction::Promote | MirrorAction::Rehearse)
-        {
-            reply.changes.extend(self.absent(&groups, &selection)?);
+        let names_absent = match request.action() {
+            MirrorAction::Promote => request.force,
+            MirrorAction::Rehearse => true,
+            MirrorAction::Sync => reply.waits_for.is_empty(),
+            _ => false,
+        };
+        if names_absent {
+            reply.changes.extend(self.absent(&groups, &selection, request.action())?);
         }
         if let Some(change) = change.filter(|_| reply.waits_for.is_empty()) {
             reply.changes.extend(self.left_behind(&change, &groups, &selection).await?);
@@ -434,25 +439,48 @@ impl MirrorChanges {
         Ok(String::new())
     }
 
-    /// The volumes of the peers' last catalogs that have no live copy here. Their paths are not
-    /// known, so they count only for their groups and for a whole site.
-    fn absent(&self, groups: &Groups, selection: &Selection) -> Result<Vec<mds::MirrorChange>> {
+    /// The volumes of the peers' last catalogs that have no live copy here.
+    ///
+    /// A catalog has no paths, so a volume whose first copy has not begun is known to be selected
+    /// only through its group or as part of a whole site. A promotion by folder or policy names it
+    /// anyway, because a failover must not leave a volume behind unnoticed.
+    fn absent(
+        &self,
+        groups: &Groups,
+        selection: &Selection,
+        action: MirrorAction,
+    ) -> Result<Vec<mds::MirrorChange>> {
         let mut peers = Vec::from_iter(groups.keys().map(|(peer, _)| *peer));
         peers.dedup();
+        let names_doubtful = action == MirrorAction::Promote && !selection.is_by_name();
         let mut absent = vec![];
         for peer in peers {
             let name = self.mirror_views.peer_facts(peer)?.name;
             let catalog = self.mirror_views.with_link(peer, |link| link.catalog.clone());
             let offered = catalog.iter().flat_map(|catalog| &catalog.offered);
-            let is_meant = |group| selection.is_whole() || groups.contains_key(&(peer, group));
-            for disk in offered.filter(|(group, _)| is_meant(**group)).flat_map(|(_, disks)| disks)
+            for (group, disk) in
+                offered.flat_map(|(group, disks)| disks.iter().map(move |disk| (*group, disk)))
             {
+                let is_meant = selection.is_whole() || groups.contains_key(&(peer, group));
+                if !is_meant && selection.is_by_name() {
+                    continue;
+                }
                 let skipped = self.core.read(|tx| {
-                    let Some((id, _)) = mirrors::by_disk(tx, peer, *disk)? else {
-                        return Ok(Some("its first copy has not begun"));
+                    let Some((id, row)) = mirrors::by_disk(tx, peer, *disk)? else {
+                        return Ok(if is_meant {
+                            Some("its first copy has not begun")
+                        } else {
+                            names_doubtful.then_some(
+                                "its first copy has not begun, so it is unknown whether it is one \
+                                 of the selected volumes",
+                            )
+                        });
                     };
-                    let is_deleted = tx.expect::<VolumeRow>(&id)?.is_deleted();
-                    Ok(is_deleted.then_some("it is in the trash here; see: ogee trash ls"))
+                    // The name of a deleted volume is its last path.
+                    let volume: VolumeRow = tx.expect(&id)?;
+                    let is_missed = volume.is_deleted()
+                        && (is_meant || selection.covers(&volume.name, &row.terms.policy));
+                    Ok(is_missed.then_some("it is in the trash here; see: ogee trash ls"))
                 })?;
                 let Some(skipped) = skipped.map(str::to_owned) else { continue };
                 let mirror = Some(mds::Mirror {

@@ -83,6 +83,13 @@ impl Selection {
     pub(super) fn is_by_name(&self) -> bool {
         !self.volumes.is_empty() && self.folders.is_empty()
     }
+
+    /// Whether the folders and the policy of the selection include a volume that is not named.
+    pub(super) fn covers(&self, path: &str, policy: &str) -> bool {
+        let has_no_paths = self.volumes.is_empty() && self.folders.is_empty();
+        (has_no_paths || self.folders.iter().any(|folder| is_below(path, folder)))
+            && (self.policy.is_empty() || self.policy == policy)
+    }
 }
 
 /// Knows the state of each mirror.

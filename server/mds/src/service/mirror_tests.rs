@@ -1052,6 +1052,36 @@ async fn a_forced_promotion_names_a_volume_whose_copy_is_in_the_trash() {
     assert_eq!(skipped, ["", "it is in the trash here; see: ogee trash ls"]);
 }
 
+/// Why each volume was skipped; empty for a volume that was not.
+fn reasons(reply: m::ChangeMirrorsReply) -> Vec<String> {
+    reply.changes.into_iter().map(|it| it.skipped).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_forced_promotion_of_a_folder_names_a_volume_whose_first_copy_has_not_begun() {
+    let (a, b) = sites(&["vms/x"]).await;
+    b.pull(&a).await;
+    a.create("vms/late").await;
+    b.plan(&a).await;
+    let why = reasons(b.act(Promote, "vms", true).await.unwrap());
+    assert!(why.len() == 2 && why[1].starts_with("its first copy has not begun"), "{why:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_sync_of_a_folder_names_its_volumes_whose_copies_are_in_the_trash() {
+    let (a, b) = sites(&["vms/db/x", "vms/db/y", "vms/web/z"]).await;
+    b.pull(&a).await;
+    for path in ["vms/db/y", "vms/web/z"] {
+        b.act(Promote, path, true).await.unwrap();
+        b.run(trash(path)).await.unwrap();
+    }
+    let action = m::MirrorAction::Sync.into();
+    let selection = paths(&["vms/db"]);
+    let request = message!(ChangeMirrorsRequest { action, selection, dry_run: true });
+    let reply = b.mds.mirror_changes.change_mirrors(None, request).await.unwrap();
+    assert_eq!(reasons(reply), ["", "it is in the trash here; see: ogee trash ls"]);
+}
+
 const MIB: u64 = 1 << 20;
 
 /// A worker's answer: it has compared `slice` up to `end`, and its last MiB `differs` or not.
