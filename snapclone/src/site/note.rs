@@ -58,6 +58,21 @@ pub enum SiteNote {
     FullCopy { path: String },
     #[error("{path}@{snapshot} does not come back: this snapshot has no good backup")]
     NoSnapshotBackup { path: String, snapshot: String },
+    #[error(
+        "tenant {tenant} is missing here, and is created; if you had removed it, remove it again: \
+         ogee tenant rm {tenant}"
+    )]
+    TenantComesBack { tenant: String },
+    #[error(
+        "host group {group} is missing here, and is created; if you had removed its hosts, remove \
+         them again: ogee access group rm --help"
+    )]
+    GroupComesBack { group: String },
+    #[error(
+        "policy {policy} is missing here, and is created paused; if you had removed it, remove it \
+         again: ogee policy rm {policy}"
+    )]
+    PolicyComesBack { policy: String },
     #[error("policy {policy} was paused before")]
     WasPaused { policy: String },
     #[error("{why}")]

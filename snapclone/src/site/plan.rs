@@ -200,6 +200,7 @@ impl SitePlan {
         planner.find_snapshots();
         planner.find_work().await?;
         planner.find_tenants();
+        planner.note_returning_settings();
         planner.check_names();
         let begun = planner.find_begun();
         let mut obstacles = planner.check_space(&begun, Estimate::UpperBound).await?;
@@ -431,6 +432,33 @@ impl<'a> Planner<'a> {
         let settings = settings.chain(self.plan.work.values().map(|work| &work.settings));
         for tenant in self.survey.record.tenants.iter().chain(settings.flat_map(|s| &s.tenant)) {
             self.plan.tenants.entry(tenant.name.clone()).or_insert_with(|| tenant.clone());
+        }
+    }
+
+    /// If the site is already partly here, names the settings that this run creates. The cluster
+    /// does not remember whether an admin has removed them, or an earlier run did not get that far.
+    fn note_returning_settings(&mut self) {
+        if self.present.is_empty() && self.deleted.is_empty() {
+            return;
+        }
+        let (has, record) = (&self.target.has, &self.survey.record);
+        let notes = &mut self.plan.outline.notes;
+        for tenant in self.plan.tenants.keys() {
+            if has.tenants.iter().all(|it| it.name != *tenant) {
+                notes.insert(SiteNote::TenantComesBack { tenant: tenant.clone() });
+            }
+        }
+        for group in record.host_groups.keys() {
+            if has.host_groups.iter().all(|it| it.name != *group) {
+                notes.insert(SiteNote::GroupComesBack { group: group.clone() });
+            }
+        }
+        let specs = has.policies.iter().flat_map(|policy| &policy.spec);
+        let known: BTreeSet<_> = specs.map(|spec| &spec.name).collect();
+        for policy in record.policies.iter().map(|policy| &policy.spec.name) {
+            if !known.contains(policy) {
+                notes.insert(SiteNote::PolicyComesBack { policy: policy.clone() });
+            }
         }
     }
 

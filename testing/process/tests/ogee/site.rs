@@ -208,6 +208,7 @@ fn a_repeated_restore_brings_deleted_volumes_back_only_on_request() {
         old.ogee(&format!("volume create {volume} --size 1M"));
     }
     old.ogee("policy create one --volume purged --cron @yearly --keep-snapshots last=1");
+    old.ogee("tenant create idle --size 1G");
     old.ogee(&format!("backup create kept purged trashed {REPO}"));
     old.ogee(&format!("backup site {REPO}"));
     old.ogee("volume rm kept");
@@ -227,6 +228,12 @@ fn a_repeated_restore_brings_deleted_volumes_back_only_on_request() {
     restore("--again");
     assert_eq!(new.cluster.volumes(), all);
     assert_eq!(restore("")["notes"], json!([]));
+
+    new.ogee("tenant rm idle");
+    new.ogee("policy rm one");
+    let tenant = json!({"kind": "tenant-comes-back", "tenant": "idle"});
+    let policy = json!({"kind": "policy-comes-back", "policy": "one"});
+    assert_eq!(restore("--dry-run")["notes"], json!([tenant, policy]));
     new.cluster.shut_down().expect("a clean shutdown");
 }
 
