@@ -4,6 +4,7 @@
 use crate::access::rows::VolumeAccessRow;
 use crate::layers::gc;
 use crate::pool_moves::rows::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
+use crate::pool_moves::steps;
 use crate::row::Counter;
 use crate::service_tasks::rows::ServiceTaskRow;
 use crate::snapshots::clones;
@@ -65,8 +66,14 @@ pub(crate) fn purge_target(tx: &mut Tx<'_>, target: VolumeId) -> Step<()> {
 }
 
 /// Undoes the unfinished pool move of a service task that is ending, if it has one.
-pub(crate) fn task_ends(tx: &mut Tx<'_>, id: ServiceTaskId, task: &ServiceTaskRow) -> Step<()> {
+pub(crate) fn task_ends(
+    tx: &mut Tx<'_>,
+    id: ServiceTaskId,
+    task: &ServiceTaskRow,
+    now_unix_ms: u64,
+) -> Step<()> {
     let Some((volume, row)) = pool_moves::of_task(tx, id, task)? else { return Ok(()) };
+    steps::cancel_hydration(tx, &row, now_unix_ms)?;
     forget(tx, volume, &row)?;
     unpin(tx, row.copying)?;
     unpin(tx, row.base)?;

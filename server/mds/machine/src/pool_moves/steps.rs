@@ -27,7 +27,7 @@ use crate::snapshots::rows::{Consistency, SnapshotNameRow, SnapshotRow, Snapshot
 use crate::tx::Tx;
 use crate::volumes::rows::VolumeRow;
 use crate::{Step, attach, layers, service_tasks, snapshots, volumes};
-use ogee_common::id::{AttachEpoch, VolumeId, VolumeSnapshotId};
+use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSnapshotId};
 use ogee_common::sim;
 use ogee_common::sim::InjectedBug;
 use ogee_proto::Work;
@@ -87,20 +87,43 @@ pub(super) fn advance(tx: &mut Tx<'_>, report: &Advance, now_unix_ms: u64) -> St
     Ok(CommandOutcome::Done)
 }
 
+/// The hydrate task that a move needs before it can copy its current snapshot.
+struct Hydration {
+    layer: LayerId,
+    repository: String,
+    /// The task's idempotency key, through which the move finds it again.
+    key: [u8; 16],
+}
+
+fn hydration(tx: &Tx<'_>, row: &PoolMoveRow) -> Step<Option<Hydration>> {
+    // Check only snapshots. A head layer that the move has not seen yet is always copied through a
+    // snapshot first.
+    let Some(copying) = row.copying else { return Ok(None) };
+    let Some(snapshot) = tx.get::<SnapshotRow>(&copying)? else { return Ok(None) };
+    let Some((layer, backup)) = volumes::backup_below(tx, snapshot.layer)? else { return Ok(None) };
+    let ids = ((u128::from(row.task.0) << 64) | u128::from(layer.0)).to_le_bytes();
+    // Users can choose task keys too. Mixing in the backup's root keeps an outsider from guessing
+    // this key and taking it first.
+    let key = std::array::from_fn(|at| ids[at] ^ backup.root[at]);
+    Ok(Some(Hydration { layer, repository: backup.repository, key }))
+}
+
+/// Cancels the hydrate task that the move has started, if there is one.
+pub(super) fn cancel_hydration(tx: &mut Tx<'_>, row: &PoolMoveRow, now_unix_ms: u64) -> Step<()> {
+    if let Some(Hydration { key, .. }) = hydration(tx, row)?
+        && let Some(ServiceTaskKeyRow(task)) = tx.get(&key)?
+    {
+        service_tasks::commands::cancel(tx, task, now_unix_ms)?;
+    }
+    Ok(())
+}
+
 /// Starts a hydrate task if the snapshot being copied still depends on a backup. A move's worker
 /// cannot read backups, and the restore's own hydrate task may have ended or never existed. The
 /// move creates one task for each lazily restored layer, and fails if that task ends without
 /// hydrating the layer.
 fn hydrate_source(tx: &mut Tx<'_>, row: &PoolMoveRow, now_unix_ms: u64) -> Step<()> {
-    // Check only snapshots. A head layer that the move has not seen yet is always copied through a
-    // snapshot first.
-    let Some(copying) = row.copying else { return Ok(()) };
-    let snapshot: SnapshotRow = tx.expect(&copying)?;
-    let Some((layer, backup)) = volumes::backup_below(tx, snapshot.layer)? else { return Ok(()) };
-    let ids = ((u128::from(row.task.0) << 64) | u128::from(layer.0)).to_le_bytes();
-    // Users can choose task keys too. Mixing in the backup's root keeps an outsider from guessing
-    // this key and taking it first.
-    let key: [u8; 16] = std::array::from_fn(|at| ids[at] ^ backup.root[at]);
+    let Some(Hydration { layer, repository, key }) = hydration(tx, row)? else { return Ok(()) };
     if let Some(ServiceTaskKeyRow(task)) = tx.get(&key)? {
         if !service_tasks::find(tx, task)?.state.is_open() {
             let why = format!(
@@ -115,14 +138,7 @@ fn hydrate_source(tx: &mut Tx<'_>, row: &PoolMoveRow, now_unix_ms: u64) -> Step<
     {
         let work = Work::Hydrate(HydrateTask { volume, layer: layer.0, throttle });
         let requester = Requester { key: Some(key), tenant: None };
-        service_tasks::commands::create(
-            tx,
-            &work,
-            vec![],
-            &backup.repository,
-            requester,
-            now_unix_ms,
-        )?;
+        service_tasks::commands::create(tx, &work, vec![], &repository, requester, now_unix_ms)?;
     }
     Ok(())
 }

@@ -262,7 +262,7 @@ pub(crate) fn ended(
     row: ServiceTaskRow,
     now_unix_ms: u64,
 ) -> Step<()> {
-    pool_moves::cleanup::task_ends(tx, task, &row)?;
+    pool_moves::cleanup::task_ends(tx, task, &row, now_unix_ms)?;
     notify::task_ends(tx, task, &row)?;
     let lane = Lane::of(&row.work) as u8;
     tx.delete::<QueuedTaskRow>(&service_tasks::queue_key(task, &row));

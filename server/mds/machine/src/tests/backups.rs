@@ -329,6 +329,10 @@ fn a_move_has_an_old_lazy_snapshot_hydrated_or_fails() {
     let ended = b.read(|tx| service_tasks::find(tx, worker.holder.task));
     assert_eq!(ended.state, ServiceTaskState::Failed);
 
+    let task = start(&mut b).0.holder.task;
+    b.run(Command::ServiceTask(ServiceTaskCommand::Cancel { task })).expect("cancelled");
+    assert!(b.read(service_tasks::open).is_empty(), "the hydrate task ends with its move");
+
     let (mut worker, _) = start(&mut b);
     b.run(Command::CompleteBackup { layer, salvages: 0 }).expect("complete");
     b.finish_tasks();
