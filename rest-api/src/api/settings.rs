@@ -71,10 +71,29 @@ impl NewRepository {
     }
 }
 
-/// Fails unless this process may create files in `folder`, or in its nearest parent that exists.
+/// Fails unless this process may create files in `folder`, or in its nearest parent that exists,
+/// and other processes would see them there.
 fn check_creatable(folder: &Path) -> io::Result<()> {
+    let mounts = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
+    if let Some(private) = private_mount_of(folder, &String::from_utf8_lossy(&mounts)) {
+        return Err(io::Error::other(format!(
+            "systemd gives it a private {private}, so it could not list the backups either; a \
+             folder outside {private} is better"
+        )));
+    }
     let mut answers = folder.ancestors().map(|dir| access(dir, Access::WRITE_OK));
     Ok(answers.find(|answer| *answer != Err(Errno::NOENT)).unwrap_or(Ok(()))?)
+}
+
+/// The mount point of systemd's `PrivateTmp` that contains `folder`, if there is one. `mounts` has
+/// the format of `/proc/self/mountinfo`, whose fourth and fifth fields are the mounted folder and
+/// the mount point.
+fn private_mount_of<'a>(folder: &Path, mounts: &'a str) -> Option<&'a str> {
+    mounts.lines().find_map(|line| {
+        let mut fields = line.split(' ').skip(3);
+        let (root, point) = (fields.next()?, fields.next()?);
+        (root.contains("/systemd-private-") && folder.starts_with(point)).then_some(point)
+    })
 }
 
 /// What a restore needs once this cluster is lost.
@@ -278,4 +297,20 @@ pub(super) async fn invite(api: Shared, Body(new): Body<NewInvitation>) -> Answe
     let request = m::InviteRequest { principal: new.principal, groups: vec![] };
     let token = api.mds.invite(request).await.context(&action)?.token;
     Ok(Json::created(InvitationToken { token }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_folder_in_a_private_tmp_is_recognised() {
+        let mounts = "\
+            21 1 8:1 / / ro - ext4 /dev/sda1 rw\n\
+            22 21 0:30 / /tmp rw - tmpfs tmpfs rw\n\
+            23 21 8:1 /var/tmp/systemd-private-1f-a.service-Xy/tmp /var/tmp rw - ext4 /dev/sda1 rw";
+        let found = ["/var/tmp/a/b", "/var/tmpfiles", "/tmp/a", "/srv/a"]
+            .map(|folder| private_mount_of(Path::new(folder), mounts));
+        assert_eq!(found, [Some("/var/tmp"), None, None, None]);
+    }
 }
