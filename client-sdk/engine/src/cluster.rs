@@ -131,6 +131,11 @@ impl Cluster {
         self.0.config.network.tls_dir()
     }
 
+    /// When this client's current certificate is valid; `None` without TLS.
+    pub fn certificate_life(&self) -> Option<ogee_proto::mds::CertificateLife> {
+        self.0.config.network.certificate().map(|own| own.life)
+    }
+
     /// Who this client is; `None` without TLS.
     pub fn principal(&self) -> Option<Principal> {
         match &self.0.config.network.certificate()?.holder {

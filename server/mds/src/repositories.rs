@@ -3,6 +3,7 @@
 //! Invariant: secrets leave the MDS only in the replies to `get_repository_access` and
 //! `report_repositories`.
 
+use crate::access::members::Members;
 use crate::call::caller::Caller;
 use crate::call::error::{CallError, Result};
 use crate::call::names;
@@ -41,6 +42,7 @@ type Reports = BTreeMap<u64, (mds::RepositoriesReport, Instant)>;
 pub(crate) struct Repositories {
     pub(crate) core: Arc<Core>,
     pub(crate) leases: Arc<Leases>,
+    pub(crate) members: Arc<Members>,
     /// The last report of each snapclone, by the number under which it takes tasks.
     pub(crate) reports: Mutex<Reports>,
 }
@@ -305,6 +307,7 @@ impl Repositories {
             check.error.truncate(check.error.floor_char_boundary(TEXT_BYTES_MAX));
         }
         self.core.lead().await?;
+        self.members.note_certificate(r.certificate);
         self.reports().insert(owner, (r, clock::now()));
         let repositories = self.core.read(|tx| {
             let rows = tx.all::<RepositoryRow>()?.into_iter();

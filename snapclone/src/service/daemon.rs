@@ -138,7 +138,7 @@ impl Service {
             let watch = RepositoryWatch {
                 repositories: daemon.repositories.clone(),
                 metrics: daemon.metrics.clone(),
-                mds: daemon.cluster.mds().clone(),
+                cluster: daemon.cluster.clone(),
                 owner: daemon.owner,
                 host: host_name(),
             };

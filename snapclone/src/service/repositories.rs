@@ -11,7 +11,7 @@ use crate::backend::{Backend, RepoLocation};
 use crate::error::{RepoError, RepoErrorKind};
 use crate::lazy::Repositories;
 use crate::repository::Repository;
-use ogee_client::MdsClient;
+use ogee_client::{Cluster, MdsClient};
 use ogee_common::rng;
 use ogee_jobs::Jobs;
 use ogee_proto::mds::{DamagedBackup, RepositoriesReport, RepositoryCheck};
@@ -32,7 +32,7 @@ const WRONG_KEYS_RETRY: Duration = Duration::from_secs(5);
 pub(super) struct RepositoryWatch {
     pub(super) repositories: Repositories,
     pub(super) metrics: Arc<ServiceMetrics>,
-    pub(super) mds: MdsClient,
+    pub(super) cluster: Cluster,
     /// The number under which this instance takes tasks.
     pub(super) owner: u64,
     pub(super) host: String,
@@ -73,7 +73,11 @@ impl RepositoryWatch {
                         ..RepositoryCheck::default()
                     }));
                     let watched = WatchedRepository::new(name, location.clone(), check.clone());
-                    let run = watched.run(self.metrics.clone(), self.mds.clone(), has_news.clone());
+                    let run = watched.run(
+                        self.metrics.clone(),
+                        self.cluster.mds().clone(),
+                        has_news.clone(),
+                    );
                     Watcher { location, check, task: tasks.spawn(run) }
                 });
             }
@@ -88,8 +92,10 @@ impl RepositoryWatch {
     /// Reports the checks to the MDS, and adopts the cluster's repositories from the reply. Returns
     /// their revisions by name.
     async fn report(&self, checks: Vec<RepositoryCheck>) -> Option<BTreeMap<String, u64>> {
-        let report = RepositoriesReport { owner: self.owner, host: self.host.clone(), checks };
-        let reply = self.mds.report_repositories(report).await;
+        let certificate = self.cluster.certificate_life();
+        let report =
+            RepositoriesReport { owner: self.owner, host: self.host.clone(), checks, certificate };
+        let reply = self.cluster.mds().report_repositories(report).await;
         let step = self.metrics.jobs.begin("repositories");
         match &reply {
             // Do not count an unreachable MDS as a failure of this job, because it is reported
@@ -100,7 +106,7 @@ impl RepositoryWatch {
         let mut locations = BTreeMap::new();
         let mut revisions = BTreeMap::new();
         for access in reply.ok()?.repositories {
-            let location = RepoLocation::of_cluster(&access, Some(&self.mds));
+            let location = RepoLocation::of_cluster(&access, Some(self.cluster.mds()));
             let name = access.spec.unwrap_or_default().name;
             revisions.insert(name.clone(), access.revision);
             locations.insert(name, location);

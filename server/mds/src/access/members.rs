@@ -96,7 +96,8 @@ impl Members {
         self.core.propose_once(id, Command::Access(command)).await.map(drop)
     }
 
-    /// The certificates of this node, of chunkservers and of clients with open volumes.
+    /// The certificates of this node, of chunkservers and snapclones, and of clients with open
+    /// volumes.
     pub(crate) fn certificates_in_use(&self) -> BTreeMap<Principal, CertificateLife> {
         let mut reported = self.memory.certificates.lock();
         reported.retain(|_, (_, at)| at.elapsed() < RUNNING_WITHIN);

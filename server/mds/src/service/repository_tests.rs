@@ -83,7 +83,10 @@ async fn report(s: &MdsService, owner: u64, name: &str, error: &str) {
     let [name, error] = [name, error].map(String::from);
     let check =
         m::RepositoryCheck { name, error, is_done: true, is_local: true, ..Default::default() };
-    let report = m::RepositoriesReport { owner, host: "h".into(), checks: vec![check] };
+    let certificate =
+        Some(m::CertificateLife { issued_unix_s: 1, expires_unix_s: u32::MAX.into() });
+    let report =
+        m::RepositoriesReport { owner, host: "h".into(), checks: vec![check], certificate };
     s.report_repositories(from("service:x", report)).await.unwrap();
 }
 
@@ -103,6 +106,18 @@ async fn set(
 fn metadata_copies_have_the_settings_but_not_the_secrets() {
     assert!(is_taken(RepositoryRow::TABLE.number) && !is_taken(RepositorySecretsRow::TABLE.number));
     assert!(!format!("{:?}", add("main")).contains("foreign-key"), "commands are logged");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_snapclone_without_open_volumes_is_listed_as_running() {
+    let s = service(|_| ());
+    let is_running = async || {
+        let members = s.list_members(admin(m::Empty {})).await.unwrap().into_inner().members;
+        members.iter().any(|member| member.principal == "service:x" && member.running)
+    };
+    assert!(!is_running().await);
+    report(&s, 1, "local", "").await;
+    assert!(is_running().await);
 }
 
 #[tokio::test(start_paused = true)]

@@ -183,7 +183,6 @@ impl Subjects {
         let core = Arc::new(Core::new(shared, log, nodes, Box::new(enter_term)));
 
         let peers = subject!(Peers: core, leases; reports: Default::default());
-        let repositories = subject!(Repositories: core, leases; reports: Default::default());
         let mds_nodes = subject!(MdsNodes: core, clients, watch);
         let upgrades = subject!(Upgrades: core, clients, live, watch, mds_nodes);
         let usage = subject!(SpaceUsage: core, spaces);
@@ -209,6 +208,8 @@ impl Subjects {
         let origins = subject!(Origins: core, volumes);
         let groups = subject!(SnapshotGroups: core, clients, ops, quiescer);
         let members = subject!(Members: core, clients, takeovers; memory: Default::default());
+        let repositories =
+            subject!(Repositories: core, leases, members; reports: Default::default());
         let tickets = subject!(Tickets: core);
         let mirror_views = subject!(MirrorViews: core, peers; memory: Default::default());
         let mirror_settings =
