@@ -627,6 +627,13 @@ impl Job<'_> {
             TaskOutcome::Released => return self.end(TaskEnd::Released, String::new()).await,
             TaskOutcome::Done(result) => return self.end(TaskEnd::Done, result.to_string()).await,
             TaskOutcome::Cancelled => (true, String::new()),
+            // The cause may be on this host, and nobody has watched which snapclone took the task
+            // of a policy. Tenants are not told the names of storage hosts.
+            TaskOutcome::Failed(why)
+                if self.work.policy().is_some() && !self.work.is_of_tenant_policy() =>
+            {
+                (false, format!("snapclone on {}: {why}", host_name()))
+            }
             TaskOutcome::Failed(why) => (false, why),
         };
         match self.undo_at_last(is_cancelled).await {

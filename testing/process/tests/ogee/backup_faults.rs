@@ -45,6 +45,9 @@ fn a_task_whose_retention_fails_is_not_done_and_a_prune_catches_up() {
     cluster.refused(&["policy", "run", "all"]).expect("its task fails");
     let task = cluster.ended("4");
     assert!(task["state"] == "failed" && task["result"].to_string().contains("removed"), "{task}");
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").expect("a host name");
+    let policy = cluster.answer(&["policy", "show", "all"]).to_string();
+    assert!(policy.contains(&format!("failed: snapclone on {}: ", host.trim())), "{policy}");
     std::fs::remove_file(cluster.path("repo/removed")).expect("removed");
 
     assert_eq!(in_repo(&cluster, &["backup", "prune"])["waiting"], 1);
