@@ -90,12 +90,12 @@ pub(crate) fn run(context: &Context, command: DaemonCommand) -> Result<()> {
             chunkserver::run(&args)
         }
         DaemonCommand::Snapclone(args) => run_snapclone(&args, context.global.tls_dir.clone()),
-        DaemonCommand::Console(args) => context.as_client(console::run(context, args)),
-        DaemonCommand::Host(args) => context.as_client(host::serve(context, &args)),
+        DaemonCommand::Console(args) => as_daemon(context, console::run(context, args)),
+        DaemonCommand::Host(args) => as_daemon(context, host::serve(context, &args)),
         DaemonCommand::Vm(args) => host::monitor::run(&context.as_host(), &args),
-        DaemonCommand::VhostBlk(args) => context.as_client(host::single::run(context, &args)),
-        DaemonCommand::Nbd(args) => context.as_client(nbd::serve(context, args)),
-        DaemonCommand::Csi(command) => context.as_client(csi::run(context, command)),
+        DaemonCommand::VhostBlk(args) => as_daemon(context, host::single::run(context, &args)),
+        DaemonCommand::Nbd(args) => as_daemon(context, nbd::serve(context, args)),
+        DaemonCommand::Csi(command) => as_daemon(context, csi::run(context, command)),
         // The remaining commands must not wait for the cluster, not even to renew a certificate.
         DaemonCommand::LibvirtHook(args) => locally(host::hook::run(context, &args)),
         DaemonCommand::RecordBoot(args) => locally(host::hook::boot_record::run(context, &args)),
@@ -103,6 +103,13 @@ pub(crate) fn run(context: &Context, command: DaemonCommand) -> Result<()> {
         DaemonCommand::FreezeGuard(args) => locally(domain::freeze::run_guard(&args)),
         DaemonCommand::NbdShutdown(args) => args.run(),
     }
+}
+
+/// Runs a daemon that is a client of the cluster. Its log is held back until `work` calls
+/// [`logging::start_for_daemon`], so that a failed start prints only its error.
+fn as_daemon(context: &Context, work: impl Future<Output = Result<()>>) -> Result<()> {
+    logging::hold_for_daemon();
+    context.as_client(work)
 }
 
 fn locally(work: impl Future<Output = Result<()>>) -> Result<()> {

@@ -159,7 +159,7 @@ impl ServerThread {
         let stop = StopHandle::new().map_err(HostError::VhostServer)?;
         let server = VhostBlkServer::on(socket, device, identity, stop.clone())
             .map_err(HostError::VhostServer)?;
-        // Start logging only now, so that an earlier error prints as a single line.
+        // Print the log only from now on, so that an earlier error prints as a single line.
         logging::start_for_daemon();
         let stats = server.stats();
         let freezer = server.freezer();

@@ -318,7 +318,7 @@ impl Exports<'_> {
         let metrics = self.metrics.as_ref().map(MetricsServer::addr);
         let sizes = exports[0].device.resized();
         launcher.ready(&ready_view(config, &exports, &server.tcp_addrs(), metrics))?;
-        // Switch to daemon logging only now, so that a startup error is a single line.
+        // Print the log only from now on, so that a startup error is a single line.
         logging::start_for_daemon();
         warn_of_open_addresses(config.tls.as_ref(), &server.tcp_addrs());
         let (stop, stopped) = tokio::sync::oneshot::channel::<()>();

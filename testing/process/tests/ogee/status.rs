@@ -56,14 +56,17 @@ fn a_mistyped_zone_gets_a_warning_from_status_and_from_a_daemon() {
     assert_eq!(["zone-1", "zone1"].map(warns), [false, true]);
 
     std::fs::write(cluster.path("image"), vec![7; 1 << 20]).expect("written");
-    cluster.answer(&["image", "import", "image", "disk", "--format", "raw"]);
     cluster.logs().expect(WARNING);
-    let socket = cluster.path("disk.sock").display().to_string();
-    let args = ["daemon", "vhost-blk", "disk", "--socket", &socket];
-    // Unlike the host daemon, this one logs nothing while it opens its volume, unless asked to.
-    let environment = [("OGEE_ZONE", "zone1"), ("OGEE_LOG", "warn")];
-    let daemon = cluster.spawn_with(&args, &environment).expect("started");
-    daemon.wait_output(WARNING).expect("a warning");
-    drop(daemon);
+    for (kind, volume) in [("vhost-blk", "disk"), ("nbd", "other")] {
+        let socket = cluster.path(&format!("{kind}.sock")).display().to_string();
+        let args = ["daemon", kind, volume, "--socket", &socket];
+        let failed = cluster.command(&args).env("OGEE_ZONE", "zone1").output().expect("it runs");
+        let said = String::from_utf8_lossy(&failed.stderr);
+        assert!(!failed.status.success() && said.lines().count() == 1, "{said}");
+
+        cluster.answer(&["image", "import", "image", volume, "--format", "raw"]);
+        let daemon = cluster.spawn_with(&args, &[("OGEE_ZONE", "zone1")]).expect("started");
+        daemon.wait_output(WARNING).expect("a warning");
+    }
     cluster.shut_down().expect("a clean shutdown");
 }
