@@ -146,12 +146,13 @@ const EMULATORS: [&str; 4] = [
     "/usr/bin/kvm",
     "/usr/libexec/qemu-kvm",
 ];
-const FIRMWARE_FOLDERS: [&str; 6] = [
+const FIRMWARE_FOLDERS: [&str; 7] = [
     "/usr/share/OVMF",
     "/usr/share/AAVMF",
     "/usr/share/edk2",
     "/usr/share/ovmf",
     "/usr/share/qemu",
+    "/usr/share/qemu-efi-aarch64",
     "/usr/share/seabios",
 ];
 
@@ -389,6 +390,14 @@ mod tests {
               <tpm model='tpm-crb'><backend type='emulator' version='2.0'/></tpm></devices>",
         );
         assert_eq!(found, [""; 0]);
+    }
+
+    #[test]
+    fn debians_firmware_for_arm64_passes() {
+        for file in ["AAVMF/AAVMF_CODE.fd", "qemu-efi-aarch64/QEMU_EFI.fd"] {
+            let xml = format!("<os><loader readonly='yes'>/usr/share/{file}</loader></os>");
+            assert_eq!(reasons(&xml), [""; 0], "{file}");
+        }
     }
 
     #[test]
