@@ -279,6 +279,19 @@ def test_saved(rig, protocol):
     vm.start(rig.hv1)
 
 
+def test_memory_of_a_snapshot(rig, protocol):
+    """The guest writes after libvirt has copied its memory, so that memory is not restored."""
+    vm = running(rig, protocol)
+    file = f"/share/{vm.name}.memory"
+    rig.hv1.run(f"virsh snapshot-create-as {vm.name} --no-metadata --memspec {file} "
+                "--diskspec vda,snapshot=no")
+    vm.check()
+    vm.destroy()
+    reason = rig.hv1.refuses(f"virsh restore {file}")
+    assert "kept running" in reason, reason
+    vm.start(rig.hv1)
+
+
 def test_odd_starts(rig, protocol):
     """Boots that look like arrivals, an arrival that fails late, a reset, a restart of libvirt."""
     vm = running(rig, protocol)

@@ -24,7 +24,7 @@ use arrival::{Arrival, ArrivalNotes};
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_host::control_client::ask;
-use ogee_host::daemon::protocol::{Attach, CheckRestore, Detach, Listed, Request, Which};
+use ogee_host::daemon::protocol::{Attach, CheckRestore, Detach, Listed, Phase, Request, Which};
 use ogee_host::daemon::spec::Spec;
 use ogee_host::vm::monitor::wait_until_reported;
 use ogee_os::process::{ProcessHandle, program};
@@ -39,6 +39,9 @@ use std::time::Duration;
 /// A VM's XML is normally a few KiB.
 const XML_BYTES_MAX: u64 = 16 << 20;
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The reasons for `release` which prove that the guest was neither saved nor migrated. libvirt
+/// passes the reason as the hook's last argument since version 10.5.
+const UNSAVED_ENDS: [&str; 3] = ["shutdown", "destroyed", "crashed"];
 
 /// Arguments of `libvirt-hook`: those of libvirt's hook for QEMU.
 #[derive(Debug, Clone, Args)]
@@ -59,7 +62,7 @@ pub(crate) struct HookArgs {
     guest: String,
     /// The event: prepare, start, stopped, release ...
     operation: String,
-    /// More arguments from libvirt; ignored
+    /// More arguments from libvirt, such as the reason why the guest has stopped
     extra: Vec<String>,
 }
 
@@ -232,6 +235,13 @@ impl Hook<'_> {
         let boot = match (arrival, self.domain.boot_epochs.get(&spec.disk)) {
             (None, _) => None,
             (Some(Arrival::Migration), Some(had)) => Some(*had),
+            (Some(Arrival::Restore), Some(had)) if self.notes.has_boot_ended(spec.disk, *had) => {
+                return Err(fail::conflict(format!(
+                    "the guest kept running after this memory was written, as it does after a \
+                     libvirt snapshot, and the older caches would damage the volume; boot it \
+                     without its saved memory: virsh start {name} --force-boot"
+                )));
+            }
             (Some(Arrival::Restore), Some(had)) => Some(self.notes.boot_after(spec.disk, *had)),
             (Some(arrival), None) => {
                 let advice = if arrival == Arrival::Migration {
@@ -317,8 +327,14 @@ impl Hook<'_> {
         if attached.as_ref().is_ok_and(|all| all.iter().any(is_its)) {
             done = done.and(self.store_state().await);
         }
+        let is_unsaved = self.args.extra.last().is_some_and(|it| UNSAVED_ENDS.contains(&&**it));
         for listed in attached? {
             if is_its(&listed) {
+                // The guest of an incoming migration may still be running at its source.
+                let has_ended = is_unsaved && listed.state != Phase::Incoming;
+                if let Some(boot) = listed.boot.filter(|_| has_ended) {
+                    done = done.and(self.notes.note_ended_boot(listed.disk, boot));
+                }
                 let of = Which::Socket(listed.socket);
                 let detach =
                     Request::Detach(Detach { of, force: false, owner: Some(uuid.clone()) });

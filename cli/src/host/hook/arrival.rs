@@ -37,7 +37,17 @@ struct UnusedBoot {
     opened: AttachEpoch,
 }
 
-/// The files in which one hook call during a domain's start leaves information for the next.
+/// A guest has stopped without being saved. Any file with its memory was written while it kept
+/// running, as for a libvirt snapshot, and so is older than the volume.
+#[derive(Serialize, Deserialize)]
+struct EndedBoot {
+    boot: AttachEpoch,
+    /// How often the guest had migrated. A higher count means that it continued on another host,
+    /// and that only a QEMU which the migration left behind has stopped here.
+    migrations: u64,
+}
+
+/// The files in which one hook call leaves information for a later one.
 pub(super) struct ArrivalNotes<'a> {
     pub folder: &'a Path,
     pub domain: &'a Domain,
@@ -96,10 +106,26 @@ impl ArrivalNotes<'_> {
         note.filter(|note| note.saved == saved).map_or(saved, |note| note.opened)
     }
 
-    /// Deletes the [`UnusedBoot`] notes. This must succeed before a restored guest runs, or the
-    /// same saved memory could be restored again after the guest has changed its disks.
+    /// Makes this host refuse to restore any memory of the guest that had this boot epoch.
+    pub(super) fn note_ended_boot(&self, disk: DiskId, boot: AttachEpoch) -> Result<()> {
+        write(&self.ended_path(disk), &EndedBoot { boot, migrations: self.domain.migrations })
+    }
+
+    /// Whether the guest that is being restored has stopped on this host without being saved.
+    pub(super) fn has_boot_ended(&self, disk: DiskId, saved: AttachEpoch) -> bool {
+        let text = std::fs::read(self.ended_path(disk)).unwrap_or_default();
+        serde_json::from_slice::<EndedBoot>(&text)
+            .is_ok_and(|note| note.boot == saved && note.migrations >= self.domain.migrations)
+    }
+
+    /// Deletes the notes about earlier boots. This must succeed before a restored guest runs, or an
+    /// [`UnusedBoot`] would let the same saved memory be restored again after the disks have changed.
     pub(super) fn use_boots(&self) -> Result<()> {
-        self.domain.writable().try_for_each(|(_, it)| remove(&self.boot_path(it.disk)).map(drop))
+        for (_, spec) in self.domain.writable() {
+            remove(&self.boot_path(spec.disk))?;
+            remove(&self.ended_path(spec.disk))?;
+        }
+        Ok(())
     }
 
     fn arrival_path(&self, nonce: &str) -> PathBuf {
@@ -108,6 +134,10 @@ impl ArrivalNotes<'_> {
 
     fn boot_path(&self, disk: DiskId) -> PathBuf {
         self.folder.join(format!("{disk}.unused-boot"))
+    }
+
+    fn ended_path(&self, disk: DiskId) -> PathBuf {
+        self.folder.join(format!("{disk}.ended-boot"))
     }
 }
 

@@ -16,13 +16,14 @@ impl Host<'_> {
         format!("--control={}/control", self.folder.display())
     }
 
-    /// Returns the filtered XML.
+    /// Returns the filtered XML. `event` may include further arguments, separated by spaces.
     pub(super) fn event(&self, event: &str, xml: &str) -> Result<String> {
         let input = self.folder.join("input");
         std::fs::write(&input, xml.replace("/run/ogee", &self.folder.to_string_lossy()))?;
         let mut command = self.cluster.command(&["daemon", "libvirt-hook", &self.control()]);
         command.args(["--connect=test:///default", "--domains"]).arg(&self.folder);
-        let done = command.args(["one", event]).stdin(std::fs::File::open(input)?).output()?;
+        command.arg("one").args(event.split(' '));
+        let done = command.stdin(std::fs::File::open(input)?).output()?;
         ensure!(done.status.success(), "{event}: {}", String::from_utf8_lossy(&done.stderr));
         Ok(String::from_utf8(done.stdout)?)
     }
@@ -91,6 +92,7 @@ fn a_guest_gets_its_disks_only_in_the_state_that_it_knows() -> Result<()> {
     a.event("release", &domain(""))?;
     ensure!(a.served()?.is_empty(), "unplugged disks stay attached");
     a_save_is_restored_once(&a, &b, &xml, &running)?;
+    memory_is_refused_if_its_guest_ran_on(&a, &xml)?;
 
     a.start(&xml)?;
     b.refuses(&b.event("migrate", &running)?, "caches would damage it")?;
@@ -140,4 +142,15 @@ fn a_save_is_restored_once(a: &Host<'_>, b: &Host<'_>, defined: &str, saved: &st
     b.event("release", saved)?;
     a.refuses(&a.event("restore", saved)?, "--force-boot")?;
     b.refuses(&b.event("restore", saved)?, "--force-boot")
+}
+
+fn memory_is_refused_if_its_guest_ran_on(host: &Host<'_>, defined: &str) -> Result<()> {
+    let snapshot = host.start(defined)?;
+    host.event("release end destroyed", &snapshot)?;
+    host.refuses(&host.event("restore", &snapshot)?, "kept running")?;
+
+    let saved = host.start(defined)?;
+    host.event("release end saved", &saved)?;
+    host.start(&host.event("restore", &saved)?)?;
+    host.event("release end shutdown", &saved).map(drop)
 }
