@@ -108,7 +108,22 @@ def test_sealed_secret_survives_undelete_rollback_and_other_hosts(rig):
     hv1.run(f"virsh destroy {name}; virsh desc {name} --config again")
     wait_for("the edit", lambda: "again" in hv2.run(f"ogee vm start {name} --show-definition"))
     assert f"ogee vm start {name}" in hv2.refuses(f"virsh start {name}")
-    vm.start(3, hv2, "ogee vm start")
+
+    say("an edit that is stored while another host starts the VM is not refused there")
+    hv2.run(f"""mkdir -p /opt/{name}; cat >/opt/{name}/virsh <<'END'
+#!/bin/sh
+if [ "$1" = start ] && mkdir /opt/{name}/edited 2>/dev/null; then
+    /usr/bin/virsh -c qemu+ssh://hv1/system desc {name} --config again-and-late
+    for _ in $(seq 100); do
+        ogee vm start {name} --show-definition | grep -q again-and-late && break
+        sleep 0.2
+    done
+fi
+exec /usr/bin/virsh "$@"
+END
+        chmod +x /opt/{name}/virsh""")
+    vm.start(3, hv2, f"PATH=/opt/{name}:$PATH ogee vm start")
+    assert "again-and-late" in hv2.run(f"virsh dumpxml {name}")
 
     say("a rollback takes everything back")
     hv2.run(f"virsh destroy {name}; {VM} rollback {name} first")

@@ -12,7 +12,7 @@ use super::system::{self, Definition, NVRAM_FOLDER, definition_of};
 use super::tools::{random_uuid, virsh};
 use super::volumes::{all_volumes, look_up};
 use super::xml::{self, Domain, child};
-use super::{VmArgs, seed};
+use super::{VmArgs, launch, seed};
 use crate::error::ErrorKind;
 use crate::host::ControlArgs;
 use crate::output::joined;
@@ -25,6 +25,7 @@ use ogee_client::{Cluster, MdsClient};
 use ogee_common::owner::{DiskId, Owner};
 use ogee_common::rng;
 use ogee_host::vm::state::{StoredState, VmState};
+use ogee_os::signals::StopSignals;
 use ogee_proto::mds;
 use ogee_sdk::Client;
 use roxmltree::{Document, Node};
@@ -404,13 +405,13 @@ pub(super) async fn start(context: &Context, args: &StartArgs) -> Result<()> {
     }
     let vm = vm_of(&volume)?;
     let was_defined = definition_of(&vm.id, &vm.name, &host.rules.sockets).is_some();
-    let domain = if args.local_definition {
+    let mut domain = if args.local_definition {
         keep_local_definition(&host, &volume).await?
     } else {
         host.define_for_command(&volume, &BTreeMap::new(), &args.options).await?
     };
     if !args.define_only
-        && let Err(error) = super::launch::start(&context.out, &domain, &host.control).await
+        && let Err(error) = Box::pin(boot(context, &host, &volume, args, &mut domain)).await
     {
         // If another host has the VM, leave this host as it was. After other failures the
         // definition stays, so that the user can correct it with `virsh edit`.
@@ -426,6 +427,36 @@ pub(super) async fn start(context: &Context, args: &StartArgs) -> Result<()> {
         true => format!("defined VM {}; to start it: virsh start {}", domain.name, domain.quoted()),
         false => format!("started VM {} on this host", domain.name),
     })
+}
+
+/// Starts a domain that has just been defined from `volume`. If another host has stored a newer
+/// definition meanwhile, as it does shortly after a migration, the hook refuses the start. The
+/// domain is then defined and started once more. Ctrl-C destroys the domain.
+async fn boot(
+    context: &Context,
+    host: &VmHost,
+    volume: &mds::Volume,
+    args: &StartArgs,
+    domain: &mut Domain,
+) -> Result<()> {
+    launch::start_default_network(&context.out, domain);
+    let mut signals = StopSignals::listen()?;
+    let mut is_interrupted = false;
+    let stop = async {
+        signals.wait().await;
+        is_interrupted = true;
+    };
+    let Err(error) = launch::start_until(domain, &host.control, &[], stop).await else {
+        return Ok(());
+    };
+    let is_outdated = !args.local_definition
+        && !is_interrupted
+        && host.keeper().check_boot(domain).await.is_err_and(|it| it.kind() == ErrorKind::Conflict);
+    if !is_outdated {
+        return Err(error);
+    }
+    *domain = host.define_for_command(volume, &BTreeMap::new(), &args.options).await?;
+    launch::start_until(domain, &host.control, &[], signals.wait()).await
 }
 
 async fn keep_local_definition(host: &VmHost, volume: &mds::Volume) -> Result<Domain> {

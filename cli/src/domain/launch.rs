@@ -12,17 +12,10 @@ use ogee_cli_support::fail;
 use ogee_cli_support::work::blocking;
 use ogee_host::daemon::protocol::Phase;
 use ogee_os::process::ProcessHandle;
-use ogee_os::signals::StopSignals;
 use std::path::Path;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Starts a domain for a command. Ctrl-C destroys it.
-pub(super) async fn start(out: &Output, domain: &Domain, control: &Path) -> Result<()> {
-    start_default_network(out, domain);
-    start_until(domain, control, &[], StopSignals::listen()?.wait()).await
-}
 
 /// Debian installs libvirt's network `default`, but leaves it off.
 pub(super) fn start_default_network(out: &Output, domain: &Domain) {
