@@ -112,7 +112,7 @@ impl Attaches {
         // so treat the request as new.
         if let Some(CommandOutcome::Attached(grant)) = self.core.answered(id)? {
             if self.core.read(|tx| attach::current(tx, grant.volume.id, grant.epoch)).is_ok() {
-                self.clients.attached(grant.volume.id, grant.epoch);
+                self.note_attach(grant.volume.id, grant.epoch, r.take_over);
                 return self.granted(*grant, r.data_key);
             }
             id = None;
@@ -125,7 +125,7 @@ impl Attaches {
             attempts -= 1;
             match self.core.propose_once(id, command).await {
                 Ok(CommandOutcome::Attached(grant)) => {
-                    self.clients.attached(grant.volume.id, grant.epoch);
+                    self.note_attach(grant.volume.id, grant.epoch, r.take_over);
                     let Some(refusal) = unreadable(&grant, r.reads_backups) else {
                         // The destination of a migration need not wait, because the source has
                         // already done so.
@@ -332,6 +332,15 @@ impl Attaches {
             Command::HandOverVolume { path: path.clone(), to, only_if_free: r.only_if_free };
         let changed = self.core.change_volume(id, command).await;
         self.described(changed.map_err(|error| self.takeovers.blame_client(&path, error))?)
+    }
+
+    /// Records a new attach, and tells the volume's previous client why its own has ended.
+    fn note_attach(&self, volume: VolumeId, epoch: AttachEpoch, is_take_over: bool) {
+        if is_take_over {
+            self.clients.taken_over(volume, epoch);
+        } else {
+            self.clients.attached(volume, epoch);
+        }
     }
 
     fn described(&self, info: VolumeInfo) -> Result<mds::Volume> {

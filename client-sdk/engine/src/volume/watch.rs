@@ -244,6 +244,12 @@ impl AttachWatcher {
                 end_by_mds(&at, "the volume was taken by another attach, or by an operator");
                 return Break(None);
             }
+            Event::Migrated(_) => {
+                tracing::info!(target: "controlpath", volume = %at.info.name,
+                    "the guest has migrated away: volume handed over");
+                at.end(true);
+                return Break(None);
+            }
         }
         Continue(())
     }

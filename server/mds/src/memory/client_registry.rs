@@ -214,12 +214,21 @@ impl ClientRegistry {
 
     /// Records a new attach and tells the volume's previous client that it is detached.
     pub(crate) fn attached(&self, volume: VolumeId, epoch: AttachEpoch) {
+        self.replace_session(volume, epoch, Event::Detached(Empty {}));
+    }
+
+    /// Like [`Self::attached`], for the destination of a migration.
+    pub(crate) fn taken_over(&self, volume: VolumeId, epoch: AttachEpoch) {
+        self.replace_session(volume, epoch, Event::Migrated(Empty {}));
+    }
+
+    fn replace_session(&self, volume: VolumeId, epoch: AttachEpoch, farewell: Event) {
         let mut state = self.state.lock();
         if state.sessions.get(&volume).is_some_and(|s| s.epoch >= epoch) {
             return;
         }
         if let Some(mut old) = state.sessions.insert(volume, AttachSession::new(epoch)) {
-            old.send(Event::Detached(Empty {}));
+            old.send(farewell);
         }
     }
 

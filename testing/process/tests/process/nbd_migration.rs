@@ -94,6 +94,26 @@ fn close(cluster: &Cluster, host: &HostDaemon, client: Client) -> Result<()> {
 
 #[test]
 #[ignore = "system test"]
+fn a_normal_migration_logs_no_warning() -> Result<()> {
+    let cluster = Cluster::start("nbd-quiet", 1, 1)?;
+    cluster.ok(&["volume", "create", "vm", "--size", "16M"])?;
+    let mut a = HostDaemon::start(&cluster, "nbd-quiet-a")?;
+    let mut b = HostDaemon::start(&cluster, "nbd-quiet-b")?;
+    let mut source = open(&cluster, &a, "attach vm")?;
+    source.write(1)?;
+    let mut destination = open(&cluster, &b, "attach vm --incoming")?;
+    destination.write(2)?;
+    a.wait_for(&cluster, "state", "fenced")?;
+    cluster.logs().check()?;
+    close(&cluster, &a, source)?;
+    close(&cluster, &b, destination)?;
+    a.stop()?;
+    b.stop()?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
 fn only_a_write_takes_the_volume_and_the_source_never_gets_it_back() -> Result<()> {
     let cluster = cluster("nbd-moves")?;
     let mut a = HostDaemon::start(&cluster, "nbd-moves-a")?;
