@@ -97,7 +97,8 @@ const RECOVERY_FILE_HEAD: &str = "\
 ";
 
 impl RepoLocation {
-    /// The location that the cluster holds. With `mds`, its S3 credentials follow later changes.
+    /// Builds a location from the settings that the cluster stores. With `mds`, it fetches new S3
+    /// credentials from the cluster when they are rotated.
     pub fn of_cluster(access: &RepositoryAccess, mds: Option<&MdsClient>) -> Self {
         let spec = access.spec.clone().unwrap_or_default();
         let secrets = access.secrets.as_ref();
@@ -145,7 +146,8 @@ impl RepoLocation {
         RepositoryAccess { spec: Some(spec), secrets: Some(secrets), revision: 0 }
     }
 
-    /// Whether it holds a secret itself, and not only the name of a file.
+    /// Whether this location contains a key or credentials directly, rather than only the names of
+    /// files that hold them.
     pub const fn has_secrets(&self) -> bool {
         self.key.is_some() || self.s3_keys.is_some()
     }

@@ -3,8 +3,8 @@
 //! Invariants: [`Backend::create`] never replaces an object, and exactly one of several concurrent
 //! calls for a key wins. Every later read and listing sees a create or delete. Each backend does
 //! its own bounded retries. Storage without create-if-absent is detected and refused before it is
-//! changed ([`RepoErrorKind::NoCreateIfAbsent`](crate::RepoErrorKind)). A view of the past changes
-//! nothing.
+//! changed ([`RepoErrorKind::NoCreateIfAbsent`](crate::RepoErrorKind)). A handle that shows the
+//! storage as of an earlier time is read-only.
 
 use crate::access::{KeyRenewal, S3Keys, Secret};
 use crate::codec::KeyFile;
@@ -283,7 +283,8 @@ impl Backend {
         limit: usize,
     ) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
         Box::pin(async move {
-            // Not every server accepts a start outside the prefix.
+            // Some S3 servers reject a `start_after` outside the prefix, so handle that case here:
+            // a start before the prefix lists everything, and one after it lists nothing.
             let start_after = start_after.filter(|start| *start >= prefix);
             if start_after.is_some_and(|start| !start.starts_with(prefix)) {
                 return Ok(vec![]);
@@ -326,7 +327,7 @@ impl Backend {
     }
 
     /// Deletes temporary objects older than `age`, which crashed writers leave behind, and returns
-    /// their count. A live writer whose temporary object is that old fails.
+    /// their count. If the writer of such an object is in fact still alive, its write fails.
     pub(crate) async fn sweep(&self, age: Duration) -> Result<u64> {
         match self.writable()? {
             BackendKind::Dir(dir) => dir.sweep(age).await,
@@ -335,7 +336,8 @@ impl Backend {
     }
 }
 
-/// Object versions and Object Lock. Reading them gives the same result in every view of the past.
+/// Object versions and Object Lock. The methods that read them always see the full history, even on
+/// a handle that shows an earlier time.
 impl Backend {
     /// Whether the storage keeps versions, or once did. Assumes so if our credentials may not ask.
     pub(crate) fn is_versioned(&self) -> BoxFuture<'_, Result<bool>> {
@@ -345,7 +347,8 @@ impl Backend {
         })
     }
 
-    /// Whether a create that returned `false` may have left a version.
+    /// Whether this server may store a new version of an object even for a [`Backend::create`] that
+    /// returned `false` because the key existed.
     pub(crate) async fn stores_lost_creates(&self) -> Result<bool> {
         let BackendKind::S3(s3) = &self.kind else { return Ok(false) };
         s3.stores_lost_creates().await
@@ -452,7 +455,8 @@ impl Backend {
         })
     }
 
-    /// Whether [`Backend::set_lock`] would hide this object from views of earlier times.
+    /// Whether [`Backend::set_lock`] would reset this object's date, as radosgw 16 does. The object
+    /// would then be missing when the repository is read as of an earlier time.
     pub(crate) fn lock_moves_date<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
             let BackendKind::S3(s3) = &self.kind else { return Ok(false) };
@@ -494,7 +498,8 @@ pub struct RepoLocation {
     /// The id that the cluster has recorded. A repository with another id is refused.
     #[serde(skip)]
     pub id: Option<String>,
-    /// The repository's name, if a recovery of the metadata has lost its secrets.
+    /// Set to the repository's name if the cluster has lost its key and credentials in a recovery
+    /// of the MDS metadata.
     #[serde(skip)]
     pub lost_secrets_of: Option<String>,
     /// Where newer `s3_keys` come from.

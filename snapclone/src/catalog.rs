@@ -16,7 +16,8 @@ use ogee_common::owner::DiskId;
 
 /// Keys that S3 lists in one request.
 pub(crate) const PAGE_KEYS: usize = 1000;
-/// How many links a search for one backup lists at once, in case the first ones are stale.
+/// How many catalog links a search for one backup lists at once, in case the first ones belong to
+/// backups that are gone.
 const SEARCH_KEYS: usize = 4;
 /// How far a cluster's clock may be ahead of the storage's, in milliseconds. S3 allows as much.
 const CLOCK_SKEW_MS: u64 = 15 * 60_000;
@@ -24,13 +25,13 @@ const CLOCK_SKEW_MS: u64 = 15 * 60_000;
 /// A set of backups that can be listed by itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
-    /// Those of all clusters.
+    /// The backups of all clusters.
     All,
-    /// Those of one volume.
+    /// The backups of one volume.
     Volume(DiskId),
-    /// Those of the volumes that were in a tenant's folder.
+    /// The backups of the volumes that were in a tenant's folder.
     Tenant {
-        /// The cluster, as in a disk id.
+        /// The cluster's id, shortened as in a disk id.
         cluster: u64,
         /// The tenant.
         name: String,
@@ -59,7 +60,7 @@ impl Start {
     }
 }
 
-/// A link, as listed. Its backup may be gone.
+/// One link from a listing of the catalog. The backup that it refers to may no longer exist.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CatalogEntry {
     /// The backup's key, as claimed by the link's writer.
@@ -69,7 +70,8 @@ pub struct CatalogEntry {
 }
 
 impl CatalogEntry {
-    /// The time of the snapshot. If a wrong clock has put that in the future, the storage's time.
+    /// The time of the backup's snapshot. If that is implausibly far after the link was stored, the
+    /// cluster's clock was wrong, and the time of storing is returned instead.
     pub(crate) fn credible_unix_ms(&self) -> u64 {
         credible_unix_ms(self.key.snapshot_unix_ms, self.stored_unix_ms)
     }
@@ -195,7 +197,8 @@ impl Repository {
         unix_ms: u64,
     ) -> Result<Option<BackupKey>> {
         let folder = self.folder(&Scope::Volume(disk));
-        // Give up after a few stale links. Finding nothing only costs the caller more work.
+        // Try only a few links, in case their backups are gone. Missing an older backup is safe,
+        // because it only costs the caller more work.
         for entry in self.entries_in(&folder, &descending(unix_ms), SEARCH_KEYS).await? {
             if self.has_index(entry.key.id).await? {
                 return Ok(Some(entry.key));

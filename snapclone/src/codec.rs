@@ -202,7 +202,8 @@ impl KeyFile {
         Self { addresses, objects: derive(b"ogee-backup-v1 object"), check }
     }
 
-    /// The check value that the repository stores to tell a wrong key from corruption.
+    /// A value derived from the key and stored in the repository, so that a wrong key can be told
+    /// apart from corrupt data.
     pub(crate) fn check(&self) -> String {
         hex::encode(self.check)
     }

@@ -1,8 +1,9 @@
 //! Damage marks: any reader that finds a backup damaged records that in the repository.
 //!
 //! Listings show the mark. Backups share blocks, so the damage may also affect the volume's other
-//! backups and those of its clones. Each index therefore records the marks that its run saw. If a
-//! run sees different marks than its base did, it reuses no block without reading it.
+//! backups and those of its clones. Each index therefore records the marks that existed when it was
+//! made. If the marks have changed since the backup on which an incremental backup would build, the
+//! new backup reuses no block without reading it.
 //!
 //! Invariant: a mark never hides or removes a backup, and never blocks one that is named by its id,
 //! because anybody with the credentials for backups can forge a mark.

@@ -4,8 +4,8 @@
 //! renamed over it. File IO runs on blocking threads. Invariants:
 //! - No process sees a half-written object.
 //! - Every object but a block is flushed before it gets its name. [`DirBackend::settle`] flushes
-//!   all, so an index becomes durable after its blocks. A power cut may tear an unsettled block,
-//!   but no published index refers to one.
+//!   all, so an index becomes durable after its blocks. A power cut may tear a block that was not
+//!   flushed yet, but no published index refers to such a block.
 //! - An unmounted directory looks empty, so an object counts as missing only if the repository's
 //!   description exists. Nothing is made durable while the expected disk is not mounted.
 
@@ -221,8 +221,9 @@ impl DirBackend {
                 name.starts_with(&prefix) && (*name > after || holds_start)
             };
             let top = &prefix[..prefix.rfind('/').map_or(0, |at| at + 1)];
-            // The prefix may have no objects yet. Only empty folders of blocks are ever deleted, so
-            // any other that is missing is an error.
+            // The top folder may be missing, because the prefix may have no objects yet. A
+            // subfolder that vanishes during the walk is an error, except for folders of blocks,
+            // which garbage collection deletes when they are empty.
             let mut stack = if_found(names_descending(root, top, is_wanted))?.unwrap_or_default();
             let (mut found, mut visited) = (vec![], 0);
             while found.len() < limit
@@ -261,7 +262,8 @@ impl DirBackend {
         self.work(move |root| {
             let mut swept = 0;
             for name in names {
-                // The file is gone: its writer has finished.
+                // Skip a temporary file that has disappeared, because its writer has finished with
+                // it.
                 let Ok(modified) = fs::metadata(root.join(&name)).and_then(|m| m.modified()) else {
                     continue;
                 };
@@ -299,7 +301,7 @@ fn names_descending(
     let mut names = vec![];
     for entry in look(root, "list", folder, || fs::read_dir(root.join(folder)))? {
         let entry = entry.map_err(failed)?;
-        // Our file names are always UTF-8.
+        // Skip a name that is not UTF-8, because Ogee cannot have created it.
         let Ok(name) = entry.file_name().into_string() else { continue };
         let slash = if entry.file_type().map_err(failed)?.is_dir() { "/" } else { "" };
         names.extend(Some(format!("{folder}{name}{slash}")).filter(&is_wanted));
@@ -439,7 +441,8 @@ fn deepest(table: &str, column: usize, folder: &Path) -> Option<PathBuf> {
     above.max_by_key(|point| point.components().count())
 }
 
-/// Both tables write a blank as `\040`, a tab as `\011`, and a backslash as `\134`.
+/// Undoes the escaping in `fstab` and `mountinfo`, which write a blank as `\040`, a tab as `\011`,
+/// and a backslash as `\134`.
 fn unescaped(text: &str) -> String {
     text.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\")
 }

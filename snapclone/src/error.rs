@@ -32,7 +32,8 @@ pub enum RepoErrorKind {
     WrongKey,
     /// The location, an option or the repository's format is invalid or not supported.
     Unusable,
-    /// Garbage collection abandoned the run or removal, or the backup is being removed.
+    /// A backup run cannot publish, because garbage collection or a later owner of its task has
+    /// abandoned it.
     Abandoned,
     /// A limit of this program is exceeded.
     Limit,
@@ -119,7 +120,8 @@ pub enum TransferError {
     /// The volume failed.
     #[error(transparent)]
     Volume(#[from] ogee_client::IoError),
-    /// The run's guard stopped the run before it published.
+    /// The backup was stopped before it published, by its `RunGuard`: for example, another instance
+    /// has taken over the task.
     #[error("another run took over the backup")]
     Withdrawn,
 }

@@ -56,7 +56,8 @@ pub struct Source {
     pub parent: Option<BackupId>,
     /// The settings that a site restore gives the volume.
     pub settings: VolumeSettings,
-    /// The backup that the volume was restored from. Its first backup shares blocks with that.
+    /// The backup that the volume was restored from. The volume's first backup is deduplicated
+    /// against it.
     pub related: Option<BackupId>,
     /// During a lazy restore, the backup that the snapshot reads through.
     pub backing: Option<BackupParent>,
@@ -109,8 +110,9 @@ pub async fn export_guarded<D: BlockDevice>(
     guard.opened(&run.record.target).await?;
     let parent = run.bases.iter().find(|base| Some(base.id) == source.parent);
     let backing = source.backing.as_ref().and_then(|backing| Base::backing(&run.bases, backing));
-    // The backing backup hides the layers below it, which have lower ids, so their backups cannot
-    // be the base.
+    // A lazily restored layer reads its missing pages from its backing backup, never from the older
+    // layers below it, which have lower ids. So a backup of one of those layers cannot serve as the
+    // base.
     let base = Base::choose(&run.bases, source.disk.cluster, &source.positions)
         .filter(|base| backing.is_none_or(|backing| base.position.layer >= backing.position.layer))
         .or(backing);
@@ -218,7 +220,8 @@ async fn count_pages<D: BlockDevice>(
         }
         run.refresh().await?;
     }
-    // A guest may have written zeros as data.
+    // Pages that the guest has filled with zeros were counted above, but all-zero blocks are not
+    // stored or restored. So cap the counts at the bytes that the backup holds.
     index.page_bytes = index.page_bytes.min(index.data_bytes);
     index.own_bytes = index.own_bytes.min(index.page_bytes);
     Ok(())
@@ -311,7 +314,7 @@ async fn export_leaf<D: BlockDevice>(
     Ok(copies.try_collect::<BTreeMap<_, _>>().await?.into_values().collect())
 }
 
-/// The bytes in one piece; `None` if they are known to be zeros.
+/// Joins the pieces of a read into one buffer; `None` if the data is known to be all zeros.
 fn contiguous(data: &ReadData) -> Option<Bytes> {
     match &data.pieces[..] {
         [ReadPiece::Data(bytes)] => Some(bytes.clone()),
@@ -342,14 +345,15 @@ impl<'a> Base<'a> {
             (position.seq <= positions[depth].seq)
                 .then_some(((Reverse(depth), position.seq), Self { index, position }))
         });
-        // Of two backups of one snapshot, the newer may have replaced damaged blocks. `bases` has
-        // it first, and `max_by_key` takes the last of equals.
+        // Of two backups of the same snapshot, prefer the newer, because it may have replaced
+        // damaged blocks. It comes first in `bases`, and `max_by_key` returns the last of equal
+        // elements, so iterate in reverse.
         ranked.rev().max_by_key(|(rank, _)| *rank).map(|(_, base)| base)
     }
 
-    /// Returns the backing backup as a base; it is the content of its layer before the first write.
-    /// A backup that is read as of an earlier time cannot be a base, because its blocks may have
-    /// been overwritten since.
+    /// Returns the backup that a lazily restored volume reads from as a base, because that backup
+    /// equals the volume's content before the first write. A backup that is read as of an earlier
+    /// time cannot be a base, because its blocks may have been overwritten since.
     fn backing(bases: &'a [Index], backing: &BackupParent) -> Option<Self> {
         let index = bases.iter().find(|index| is_of(index, backing))?;
         let position = SnapshotPosition { layer: backing.layer, seq: VolumeSeq(0) };
@@ -369,7 +373,8 @@ impl<'a> Base<'a> {
             }
             blocks => blocks?,
         };
-        // If the volume has grown, the base's last block may be shorter.
+        // If the volume has grown, the base's last block may be shorter than the same block is now,
+        // and then cannot be reused.
         let first = first_block(leaf);
         let same = (first..)
             .take(blocks.len())

@@ -65,11 +65,12 @@ impl TryFrom<String> for BackupId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BackupReason {
-    /// Somebody asked for it.
+    /// A user asked for the backup. Retention rules never remove it.
     Manual,
     /// The policy with this id, in the volume's cluster, made it.
     Policy(u64),
-    /// The backup of a clone needed it as its parent.
+    /// It was made only because the backup of a clone needed a backup of the clone's parent
+    /// snapshot.
     Parent,
 }
 
@@ -89,7 +90,8 @@ pub struct Index {
     pub(crate) format: u32,
     /// The backup.
     pub id: BackupId,
-    /// Counts the backups of the volume. It orders backups of one snapshot.
+    /// A number that grows with each backup of the volume. It orders several backups of the same
+    /// snapshot.
     pub generation: u64,
     /// The volume, without a snapshot.
     pub disk: DiskId,

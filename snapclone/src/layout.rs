@@ -20,7 +20,8 @@ pub(crate) const REMOVED: &str = "removed/";
 pub(crate) const RECEIPTS: &str = "collected/";
 /// Prefix of pins, followed by the backup's id, a cluster and a random number.
 pub(crate) const PINS: &str = "pins/";
-/// Suffix that makes a pin's key that of the note which releases it.
+/// Credentials that may not delete a pin release it by creating an object with the pin's key plus
+/// this suffix.
 pub(crate) const RELEASED: &str = ".released";
 /// A key that is never written. Deleting it tests whether the credentials permit deletion.
 pub(crate) const DELETION_PROBE: &str = "probes/delete";
@@ -110,7 +111,7 @@ pub(crate) fn parse_heartbeat(key: &str) -> Option<BackupId> {
 pub struct BackupKey {
     /// When the snapshot was taken, milliseconds since 1970 by the cluster's clock.
     pub snapshot_unix_ms: u64,
-    /// Counts the volume's backups. Concurrent runs may have the same.
+    /// A number that grows with each backup of the volume. Concurrent runs may get the same number.
     pub generation: u64,
     /// The volume.
     pub disk: DiskId,

@@ -33,8 +33,8 @@ use std::path::Path;
 use std::sync::{Arc, Weak};
 use tokio::sync::OnceCell;
 
-/// Leaves of a backup that an open volume keeps in memory: 40 KiB each, for 256 MiB of blocks of
-/// 256 KiB.
+/// The most leaves (lists of block references) of a backup that are cached in memory. Each takes 40
+/// KiB, and describes at least 256 MiB of the volume.
 const LAZY_LEAVES_MAX: usize = 256;
 
 /// The repositories that a process has access to, by name: those of its own configuration, and
@@ -100,7 +100,8 @@ impl Repositories {
         *self.of_cluster.lock() = locations;
     }
 
-    /// The source for a backup. Does no IO.
+    /// Returns the reader through which a lazily restored volume fetches its backup's blocks. Does
+    /// no IO.
     pub(crate) fn source(
         &self,
         parent: &BackupParent,
@@ -211,7 +212,8 @@ struct LeafCache {
 pub(crate) struct RepositoryBackup {
     /// The repository's location when the volume was opened.
     location: RepoLocation,
-    /// Provides the current location, which may work even if the original one did not.
+    /// Used to look up the repository's current location, in case its settings were corrected after
+    /// the volume was opened.
     known: Repositories,
     parent: BackupParent,
     /// Shared with other open backups of this repository, along with its connections and

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// Blocks listed in one leaf of a backup's index: 40 KiB for 256 MiB of blocks of 256 KiB.
 pub(crate) const BACKUP_LEAF_BLOCKS: usize = 1024;
-/// Bytes of a run's record or of a repository's description.
+/// The maximum size in bytes of a backup run's record, or of a repository's description.
 pub(crate) const BACKUP_RECORD_BYTES_MAX: usize = 64 << 10;
 /// Bytes that an object adds to its content: header, salt, tag.
 pub(crate) const BACKUP_OBJECT_OVERHEAD: usize = 64;

@@ -1,4 +1,5 @@
-//! Pins tell other clusters, and hosts without one, that a lazy volume depends on a backup.
+//! A *pin* is an object in the repository which says that a lazily restored volume still reads from
+//! a backup. It keeps other clusters, and hosts outside any cluster, from removing that backup.
 //!
 //! Invariant: a pin is written after its layer exists, under a key that is never reused. A pin may
 //! therefore be released if we list it first, and the MDS afterwards reports no layer on that
@@ -18,7 +19,8 @@ use ogee_common::rng;
 use ogee_proto::mds::ListBackupParentsRequest;
 use std::collections::{HashMap, HashSet};
 
-/// A cluster's note in the repository that it needs a backup.
+/// An object in the repository by which a cluster protects a backup that one of its volumes still
+/// reads from.
 #[derive(Debug)]
 pub(crate) struct BackupPin {
     key: String,
@@ -34,11 +36,13 @@ impl BackupPin {
     }
 }
 
-/// The backups that one cluster's layers depend on. The default stands for no cluster.
+/// The backups that one cluster's layers depend on. The default value means that no cluster could
+/// be asked, so it releases no pin.
 #[derive(Debug, Default)]
 pub(crate) struct BackupDependents {
     cluster: String,
-    /// Describes the first volume, or layer without a volume, on each backup.
+    /// For each backup, the name of one volume (or layer without a volume) that depends on it, for
+    /// messages.
     pub first: HashMap<BackupId, String>,
 }
 
@@ -56,7 +60,8 @@ impl BackupDependents {
                 let why = "cannot tell whether a volume depends on the backup";
                 RepoError::new(kind, "ask", "the cluster", why).because(e)
             })?;
-            // The MDS hides the backup ids from a tenant. In that case, treat all pins as needed.
+            // The MDS hides the backup ids from a tenant. We then cannot tell which pins are
+            // obsolete, so answer as if there were no cluster, which keeps them all.
             if list.parents.iter().any(|parent| parent.backup == 0) {
                 return Ok(Self::default());
             }
@@ -80,7 +85,8 @@ impl BackupDependents {
 pub(crate) struct PinReleaser(tokio::sync::Mutex<()>);
 
 impl PinReleaser {
-    /// Releases the pins that a cluster no longer needs. It polls `ask` only after listing them.
+    /// Releases the pins that a cluster no longer needs. The pins are listed before `ask` queries
+    /// the MDS. Otherwise the pin of a volume that was created in between would look obsolete.
     pub(crate) async fn release(
         &self,
         repo: &Repository,
@@ -105,7 +111,7 @@ impl Repository {
         backend.settle().await
     }
 
-    /// The pins below `prefix` that no note releases.
+    /// The pins below `prefix` that have no `.released` object beside them.
     async fn pins(&self, prefix: &str) -> Result<Vec<BackupPin>> {
         let keys = self.backend.present().list(prefix, |key| Some(key.to_owned())).await?;
         let released: HashSet<_> = keys.iter().filter_map(|k| k.strip_suffix(RELEASED)).collect();

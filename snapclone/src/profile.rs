@@ -1,4 +1,5 @@
-//! Boot profiles: the pages that a boot reads, in order, stored with the backup for hydrators.
+//! Boot profiles: the pages that a boot reads, in order, stored with the backup so that a lazy
+//! restore can fetch those pages first.
 //!
 //! A profile is only a hint: a wrong or missing one costs time, never data. Invariants: its size is
 //! bounded (`BACKUP_PROFILE_BYTES_MAX`), an invalid one is rejected, and it is collected with its
@@ -14,7 +15,7 @@ use ogee_common::limits::{BOOT_PROFILE_RECORD_BYTES, PAGE_BYTES, VOLUME_BYTES_MA
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 
-/// Bytes of a boot profile: text of 65,536 runs of pages.
+/// The maximum size of a boot profile in bytes, enough for 65,536 runs of pages as JSON.
 const BACKUP_PROFILE_BYTES_MAX: usize = 2 << 20;
 
 const FORMAT: u32 = 1;

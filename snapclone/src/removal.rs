@@ -1,12 +1,12 @@
-//! Removes a backup, and finds those that a new backup has made expire.
+//! Removes a backup, and finds the older backups that expire because a policy has made a new one.
 //!
 //! A backup is removed when its index is deleted, so access keys that may not delete cannot remove
 //! one.
 //!
-//! Invariant: the index is first copied to `removed/`, because a run or a lazy restore may have
-//! found the backup a moment before. Both announce themselves (by a run record or a pin) before
-//! they look for the backup. A collection therefore sees them, and learns from the copy which
-//! blocks they need. While the index exists, the copy is ignored.
+//! Invariant: the index is copied to `removed/` before it is deleted, because a backup run or a
+//! lazy restore may have started to use the backup a moment earlier. Both announce themselves (by a
+//! run record or a pin) before they look for the backup. A collection therefore sees them, and
+//! learns from the copy which blocks they need. While the index exists, the copy is ignored.
 
 use crate::catalog::{Linked, PAGE_KEYS, Scope, Start, children_folder};
 use crate::error::{RepoError, RepoErrorKind, Result};
@@ -25,13 +25,13 @@ use ogee_proto::mds::{LastBackup, ListProtectionRequest, NoteBackupRequest, Prot
 use std::collections::{HashMap, HashSet};
 use std::error::Error;
 
-/// Bytes of a stored index.
+/// The maximum size in bytes of an index as it is stored, with its header and encryption overhead.
 pub(crate) const INDEX_OBJECT_MAX: usize = BACKUP_INDEX_BYTES_MAX + BACKUP_OBJECT_OVERHEAD;
 /// Maximum number of a volume's backups that one new backup removes. Later backups, or a prune,
 /// remove the rest.
 const DISPLACED_MAX: usize = 8;
-/// How many of a volume's newest backups are verified, by reading their indexes, before they
-/// displace older ones.
+/// For this many of a volume's newest backups, we read the index to check that the backup exists
+/// before relying on it, for example to let older backups expire.
 const CONFIRMED_MAX: usize = 8;
 
 /// A backup whose index has been copied to `removed/`, and may now be deleted.
@@ -51,8 +51,9 @@ impl Repository {
         Box::pin(async move { self.finish_removal(self.begin_removal(id).await?).await })
     }
 
-    /// The steps of [`Repository::remove`] that leave the backup intact. They delete and write an
-    /// object, so keys that are append-only or read-only fail here.
+    /// The first half of [`Repository::remove`], after which the backup is still intact. It deletes
+    /// one object and writes another, so append-only or read-only credentials fail here, before
+    /// anything is lost.
     pub(crate) async fn begin_removal(&self, id: BackupId) -> Result<BegunRemoval> {
         let index = match self.published(id).await {
             Ok(IndexSlot::Index(index)) => Some(index),
@@ -62,8 +63,8 @@ impl Repository {
             Err(e) => return Err(e),
         };
         if let Some(index) = &index {
-            // Delete the run's record first. Without the index, it would look like the record of
-            // an open run.
+            // Delete the record of the run that made this backup, in case it still exists. Once the
+            // index is gone, that record would look like a backup in progress.
             self.backend.delete(&index.key().record()).await?;
         }
         self.copy_index(id, index.as_deref()).await?;
@@ -80,7 +81,7 @@ impl Repository {
     }
 
     /// Tells the cluster that a backup is removed or damaged, and which is now its volume's last
-    /// good one. `name` stands for this repository there. A failure is only logged.
+    /// good one. `name` is the cluster's name for this repository. A failure is only logged.
     pub fn report_loss<'a>(
         &'a self,
         lost: &'a BackupKey,
@@ -191,9 +192,9 @@ impl Repository {
     /// Finds backups that have expired by the rules of `new`, the backups that a policy has just
     /// made of one volume or one group. The number of requests per volume is bounded.
     ///
-    /// This trusts the catalog, so it is meant to run with the same keys that wrote the catalog. If
-    /// the record of a run still exists, those keys may not delete, and this returns nothing after
-    /// one request.
+    /// This trusts the catalog, so it is meant to run with the same credentials that wrote the
+    /// catalog. A run deletes its own record when it publishes. If the record of a new backup still
+    /// exists, the credentials evidently cannot delete, so this returns nothing.
     pub fn displaced_by<'a>(&'a self, new: &'a [Index]) -> BoxFuture<'a, Result<Vec<BackupKey>>> {
         Box::pin(async move {
             let mut group = Vec::new();
@@ -225,7 +226,7 @@ impl Repository {
     }
 }
 
-/// The result of telling the MDS of a loss.
+/// The result of telling the MDS that a backup is removed or damaged.
 type Reported = std::result::Result<(), Box<dyn Error + Send + Sync>>;
 
 async fn log_failure(backup: BackupId, report: impl Future<Output = Reported>) {
@@ -238,15 +239,16 @@ fn no_such(verb: &'static str, id: BackupId) -> RepoError {
     RepoError::new(RepoErrorKind::NotFound, verb, id.to_string(), "no such backup")
 }
 
-/// The latest backups that one policy made of one volume.
+/// The most recent backups that one policy has made of one volume, as input for its retention
+/// rules.
 struct Series<'a> {
     newest: &'a Index,
-    /// Newest first. Backups dated after `newest` are left out, because a clock must have been
-    /// wrong.
+    /// The backups, newest first. Those dated after `newest` are left out, because a clock must
+    /// have been wrong.
     keys: Vec<BackupKey>,
     /// The backups that belong to a group, by their consistency point.
     points: HashMap<u64, BackupId>,
-    /// The backups that are damaged or gone, and so must not displace older ones.
+    /// The backups that are damaged or gone, and so must not make older backups expire.
     unfit: HashSet<BackupId>,
 }
 

@@ -13,7 +13,8 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use ogee_common::rng;
 use serde::{Deserialize, Serialize};
 
-/// Bytes of an index's content: a volume of 64 TiB has 262,144 leaves of 90 bytes of text.
+/// The maximum size of an index in bytes. A volume of 64 TiB has up to 262,144 leaves, each of
+/// which takes 90 bytes of text.
 pub(crate) const BACKUP_INDEX_BYTES_MAX: usize = 32 << 20;
 
 /// Default block size; see `docs/internals/formats/backup.md`.
@@ -83,7 +84,8 @@ impl Repository {
             }
             let is_made = backend.create(REPOSITORY, description.clone()).await?;
             backend.settle().await?;
-            // The existing object may be from our own put whose reply was lost.
+            // If the description already exists and equals ours, an earlier attempt of our own put
+            // stored it, and only the reply was lost.
             if !is_made && backend.get(REPOSITORY, BACKUP_RECORD_BYTES_MAX).await? != description {
                 return Err(exists());
             }
@@ -188,8 +190,8 @@ impl Repository {
     /// Like [`Repository::block`], with the size of its object.
     pub(crate) async fn stored_block(&self, block: BlockRef, len: usize) -> Result<StoredBlock> {
         match twice(|| self.block_once(block, len)).await {
-            // The block may have been overwritten unnoticed before the time of this view, while
-            // later backups kept sharing it. So try its original version.
+            // An attacker may have overwritten the block before the time as of which we read, while
+            // later backups kept referring to it. So try the block's oldest version.
             Err(e) if e.kind == RepoErrorKind::Corrupt && self.as_of_unix_ms().is_some() => {
                 let originals =
                     Box::new(Self { backend: self.backend.originals(), ..self.clone() });

@@ -27,11 +27,11 @@ use std::fmt;
 
 /// The fewest digits that are taken as the start of an id.
 const ID_DIGITS_MIN: usize = 4;
-/// Ids with the same first digits that are compared.
+/// The most backup ids that are examined when a user gives only the first digits of one.
 const IDS_MAX: usize = 64;
-/// Volumes of one name that are looked up.
+/// The most volumes that are looked up when several have been backed up under the same name.
 const NAMESAKES_MAX: usize = 64;
-/// Volumes that an error lists.
+/// The most volumes that the error for an ambiguous name lists.
 const NAMESAKES_SHOWN: usize = 8;
 
 /// The context in which a name is resolved. The default has only the repository, and no cluster.
@@ -59,7 +59,7 @@ pub struct ListedBackup {
 pub struct BackupPage {
     /// The backups.
     pub backups: Vec<ListedBackup>,
-    /// If older ones follow: the key for [`Start::After`].
+    /// If older backups follow, the key to pass to [`Start::After`] for the next page.
     pub next: Option<BackupKey>,
 }
 
@@ -139,7 +139,7 @@ impl RepoError {
     }
 }
 
-/// A tenant. Another cluster may have a different one of the same name.
+/// A tenant of a particular cluster. Another cluster may have an unrelated tenant of the same name.
 #[derive(Debug, Clone, Copy)]
 struct Tenant<'a> {
     cluster: u64,
@@ -169,14 +169,14 @@ impl<'a> Tenant<'a> {
     }
 }
 
-/// The volume that has a name now.
+/// The volume that currently has the name being resolved.
 #[derive(Debug)]
 struct PresentVolume {
     disk: DiskId,
     created_unix_ms: u64,
     /// The volumes that it was restored from, directly or not.
     origins: Vec<DiskId>,
-    /// The disk id of one of those, if it has taken that over.
+    /// The disk id of one of its `origins`, if the volume has adopted that id as its own.
     adopted: Option<DiskId>,
     path: String,
 }
@@ -189,14 +189,15 @@ impl PresentVolume {
     }
 }
 
-/// The volumes that a text can mean.
+/// The volumes that a name or disk id entered by a user can refer to.
 #[derive(Debug, Default)]
 struct Namesakes {
     /// The one that has the name now, or that the text gives by id.
     present: Option<PresentVolume>,
-    /// Of each other one, its last backup under this name. Newest first.
+    /// For every other volume that was backed up under this name, its last such backup. Newest
+    /// first.
     others: Vec<BackupKey>,
-    /// Whether there may be more.
+    /// Whether the lookup stopped at its limit, so that `others` may be incomplete.
     is_cut_off: bool,
 }
 
@@ -211,8 +212,9 @@ impl Namesakes {
         present.chain(self.others.iter().map(|key| key.disk)).collect()
     }
 
-    /// Whether all these volumes count as one. A restored volume continues its origin of the same
-    /// name, unless the origin was backed up again after the restore.
+    /// Whether all these volumes are really one disk, so that the name is not ambiguous. A restored
+    /// volume counts as the same disk as its original, unless the original was backed up again
+    /// after the restore.
     fn are_one(&self) -> bool {
         let is_one = match &self.present {
             None => self.others.len() <= 1,
@@ -285,7 +287,7 @@ impl fmt::Display for Alternatives {
 
 impl std::error::Error for Alternatives {}
 
-/// Answers one question.
+/// The state for resolving one name or making one listing, on behalf of one caller.
 struct Resolver<'a> {
     repo: &'a Repository,
     mds: Option<&'a MdsClient>,
@@ -305,7 +307,8 @@ impl<'a> Resolver<'a> {
         let unclear = |why| RepoError::new(RepoErrorKind::Unusable, "find", text, why);
         let mut by_id = self.by_id(text).await?;
         if text.parse::<BackupId>().is_ok() {
-            // A whole id never means a volume, even after its backup is gone.
+            // Text that is a complete backup id is never tried as a volume name, even if no such
+            // backup exists any more.
             return by_id.pop().unwrap_or_else(|| Err(self.missing(text)));
         }
         let (name, snapshot) = text.split_once('@').map_or((text, None), |(n, s)| (n, Some(s)));
@@ -399,7 +402,8 @@ impl<'a> Resolver<'a> {
         Ok(Namesakes { present: Some(present), others, is_cut_off: false })
     }
 
-    /// The last backup of each volume that had an adopter's disk id before, under whatever name.
+    /// If `present` has adopted the disk id of a volume that it was restored from, returns the last
+    /// backup of each earlier volume in that chain of restores, whatever its name was.
     async fn predecessors(&self, present: &PresentVolume) -> Result<Vec<BackupKey>> {
         let Some(disk) = present.adopted else { return Ok(Vec::new()) };
         let mut earlier = present.origins.clone();
@@ -521,7 +525,7 @@ impl<'a> Resolver<'a> {
 
     async fn list(&self, volume: Option<&str>, start: Start, limit: usize) -> Result<BackupPage> {
         let scopes = self.scopes(volume).await?;
-        // One more tells whether another page follows.
+        // Read one backup more than `limit`, to find out whether another page follows.
         let mut backups = self.read(&scopes, start, limit.saturating_add(1)).await?;
         let has_more = backups.len() > limit;
         backups.truncate(limit);
@@ -559,7 +563,8 @@ impl<'a> Resolver<'a> {
                 let entries = self.repo.entries(scope, start, count).await?;
                 keys.extend(entries.iter().map(|entry| entry.key));
             }
-            // Drop an earlier tenant's backups. They are the oldest, so the listing ends there.
+            // Hide the backups of a former tenant that had the same name. They are older than all
+            // of this tenant's, so the listing can end where they begin.
             keys.retain(|key| self.tenant.is_none_or(|tenant| !tenant.came_after(key)));
             keys.sort_by_cached_key(BackupKey::to_string);
             keys.truncate(count);
@@ -583,7 +588,8 @@ impl<'a> Resolver<'a> {
     }
 }
 
-/// The cluster within which `name` has its meaning, as in a disk id.
+/// Asks the MDS for its cluster's id, shortened as in a disk id. Fails if there is no MDS; `name`
+/// is only for the error message.
 pub(crate) async fn cluster_of(mds: Option<&MdsClient>, name: &str) -> Result<u64> {
     let why = "this name has a meaning only in a cluster; use a disk id from ogee backup ls";
     let unknown = || RepoError::new(RepoErrorKind::Unusable, "find", name, why);

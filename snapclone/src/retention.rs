@@ -13,7 +13,8 @@ use std::collections::BTreeSet;
 /// What a policy keeps.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Retention {
-    /// The counts. If all are 0, nothing expires.
+    /// How many copies each rule (last, hourly, daily and so on) keeps. If all counts are 0,
+    /// nothing expires.
     pub keep: Keep,
     /// The IANA time zone in which periods begin. If this build does not know the zone, nothing
     /// expires.
@@ -25,8 +26,8 @@ pub struct Retention {
 pub(crate) struct Candidate {
     /// Milliseconds since 1970.
     pub unix_ms: u64,
-    /// Whether it counts towards retention, and so may displace older copies. A copy that does not
-    /// count still expires by the same rules.
+    /// Whether this copy counts towards the rules, and so can make older copies expire. A copy that
+    /// does not count, such as a damaged one, can still expire itself.
     pub counts: bool,
     /// Whether all backups of its group count; `None` if one of them is missing.
     pub group_counts: Option<bool>,
@@ -39,7 +40,8 @@ impl Retention {
         Self { keep: *keep, zone: if zone.is_empty() { "UTC" } else { zone }.to_owned() }
     }
 
-    /// Tells which have expired, given their times in milliseconds since 1970, newest first.
+    /// Returns for each backup or snapshot whether it has expired, given their times in
+    /// milliseconds since 1970, newest first.
     #[must_use]
     pub fn expired(&self, times_unix_ms: &[u64]) -> Vec<bool> {
         let candidate = |&unix_ms| Candidate { unix_ms, counts: true, group_counts: None };
@@ -65,13 +67,14 @@ impl Retention {
     }
 }
 
-/// The periods that each rule has filled.
+/// For each retention rule, the periods (hours, days and so on) for which it already keeps a copy.
 #[derive(Default)]
 struct Tally([BTreeSet<i64>; 6]);
 
 impl Tally {
-    /// Whether any rule keeps the next older candidate. If the candidate `counts`, it fills its
-    /// period in each such rule.
+    /// Whether any rule keeps a candidate. Call this from the newest candidate to the oldest. If
+    /// the candidate `counts`, it uses up its period in each rule that keeps it, so that older
+    /// candidates of that period are not kept.
     fn admit(&mut self, keep: &Keep, periods: Periods, counts: bool) -> bool {
         let mut stays = false;
         for ((filled, (_, count)), period) in self.0.iter_mut().zip(keep.rules()).zip(periods) {

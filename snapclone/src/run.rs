@@ -29,7 +29,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Blocks of other backups that a backup indexes for deduplication: about 200 MiB of memory.
+/// The most blocks of other backups in a run's deduplication table, which then takes about 200 MiB
+/// of memory.
 const BACKUP_KNOWN_BLOCKS_MAX: usize = 2 << 20;
 /// If a volume has no related backup, it is deduplicated against this many of the newest backups.
 const BACKUP_OUTSIDERS_MAX: usize = 8;
@@ -43,9 +44,11 @@ const BACKUP_RUN_REFRESH: Duration = Duration::from_secs(30);
 pub(crate) struct RunRecord {
     /// The backup that it will publish.
     pub target: BackupKey,
-    /// Backups whose blocks it may refer to.
+    /// Existing backups whose blocks the run may reuse. Garbage collection keeps those blocks while
+    /// this record exists.
     pub bases: Vec<BackupId>,
-    /// Runs whose blocks it may refer to.
+    /// Earlier, unfinished runs whose blocks this run may reuse. Garbage collection keeps those
+    /// too.
     pub adopted: Vec<u64>,
 }
 
@@ -162,7 +165,9 @@ impl Run {
     /// been published or abandoned.
     async fn learn_adopted(&self, run: &BackupKey) -> Result<()> {
         let backend = &self.repo.backend;
-        // If the run has neither an index nor a record, it was published and its backup removed.
+        // Do not reuse the blocks of a run that has ended, because garbage collection may be
+        // deleting them. A run has ended if its index key exists, or if its record is gone (it
+        // published, and its backup was then removed).
         if self.repo.has_index(run.id).await? || !backend.exists(&run.record()).await? {
             return Ok(());
         }
@@ -198,7 +203,8 @@ impl Run {
                 if is_own || self.repo.check_block(known, len).await.is_ok() {
                     return Ok(known);
                 }
-                // Only `start` adds blocks of other runs, so the loop repeats at most once.
+                // Forget the unusable block and try again. Only `start` adds other runs' blocks to
+                // the table, so the loop repeats at most once.
                 self.known.lock().remove(&known.address);
             };
             if self.known.lock().insert(block.address, block.run) == Some(block.run) {
@@ -268,7 +274,8 @@ impl Run {
             let key = index_key(self.id());
             backend.settle().await?;
             let object = encode_index(&self.repo.codec, &key, Some(index));
-            // An existing object may be from our own request whose reply was lost.
+            // If the index key exists and holds our index, an earlier attempt of this request
+            // stored it. Anything else means that the run was abandoned.
             if !backend.create(&key, object).await?
                 && self.repo.index(self.id()).await?.as_ref() != Some(index)
             {

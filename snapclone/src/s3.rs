@@ -56,7 +56,8 @@ use tokio::task::JoinSet;
 
 /// An attempt of an S3 request ends after this long without progress.
 const S3_STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// Fewer bytes do not count as progress, so that a server cannot keep a request open by trickling.
+/// A request must move this many bytes to count as making progress, so that a server cannot keep it
+/// open by trickling.
 const S3_PROGRESS_BYTES: u64 = 1024;
 /// How often an attempt looks for progress.
 const S3_PROGRESS_POLL: Duration = Duration::from_secs(1);
@@ -72,7 +73,7 @@ const S3_ATTEMPTS: u32 = 32;
 const S3_FIRST_ATTEMPTS: u32 = 6;
 /// Pause before the first S3 retry. It doubles with each retry.
 const S3_RETRY_MIN: Duration = Duration::from_millis(100);
-/// Longest such pause.
+/// The longest pause between two attempts of an S3 request.
 const S3_RETRY_MAX: Duration = Duration::from_secs(3);
 const DEFAULT_REGION: &str = "us-east-1";
 /// Keys are renewed this long before they expire.
@@ -159,7 +160,8 @@ struct Stored {
 struct Fetched {
     object: Vec<u8>,
     version: Option<String>,
-    /// Whether it has the [`FIRST_VERSION_WINS`] label, so that it may be from a create that lost.
+    /// Whether the object has the [`FIRST_VERSION_WINS`] label. This version may then come from a
+    /// create that lost the race for its key, so the reader must look up the first version.
     is_labelled: bool,
 }
 
@@ -199,7 +201,8 @@ impl ServerPath {
     }
 }
 
-/// The reason for a "busy" response, which shows that the address is right and retries are useful.
+/// The error text for a "busy" response. Such a response proves that the server's address is right,
+/// so retrying is worthwhile.
 const BUSY: &str = "the server is busy, after all retries";
 const STALLED: &str = "the request timed out, after all retries";
 
@@ -286,7 +289,9 @@ impl S3Backend {
         let upload = |how| {
             in_own_task("write", key, self.clone().upload(key.to_owned(), object.into(), how))
         };
-        // Blocks need no check for the first version, because all their versions are identical.
+        // A plain conditional put is enough if the server refuses existing keys. It is also enough
+        // for a block, whose key determines its content, so it does not matter which of several
+        // puts wins.
         if rule == CreateRule::ServerRefuses || key.starts_with(BLOCKS) {
             return Ok(upload(Put::IfAbsent).await?.is_some());
         }
@@ -371,7 +376,8 @@ impl S3Backend {
         }
     }
 
-    /// The version that an answer names, if it is a real one.
+    /// Returns the version id from a response, or `None` if it is empty or "null". Also remembers
+    /// that the bucket has versions.
     fn note_version(&self, id: Option<String>) -> Option<String> {
         let id = id.filter(|id| !id.is_empty() && id != "null");
         self.facts.has_versions.fetch_or(id.is_some(), Relaxed);
@@ -412,9 +418,9 @@ impl S3Backend {
         Ok(!view.of(&history).is_empty() || self.redated(&history, view).await?.is_some())
     }
 
-    /// The oldest version of an object that `view` lacks, if its date may be later than its real
-    /// creation. On servers that need labels, this includes indexes: see
-    /// [`S3Backend::lock_moves_date`].
+    /// For an object that does not exist in `view`, returns its oldest version if that may have
+    /// existed at the time after all, because its date may have been reset since. On radosgw 16
+    /// this also applies to indexes: see [`S3Backend::lock_moves_date`].
     async fn redated<'a>(
         &self,
         history: &'a [ObjectVersion],
@@ -443,8 +449,8 @@ impl S3Backend {
         Ok(self.create_rule().await? == CreateRule::FirstVersionWins)
     }
 
-    /// radosgw 16 resets a version's date when its lock is set. We recognise that server by its
-    /// create rule.
+    /// radosgw 16 resets a version's date when its lock is set. We recognise that server by the way
+    /// it handles conditional puts ([`CreateRule::FirstVersionWins`]).
     pub(crate) async fn lock_moves_date(&self, key: &str) -> Result<bool> {
         let is_found_anyway = is_timeless(key) || key.starts_with(INDEXES);
         Ok(!is_found_anyway && self.create_rule().await? == CreateRule::FirstVersionWins)
@@ -587,7 +593,8 @@ impl S3Backend {
             .set_max_keys(query.keys);
         let page = list.send().await.map_err(|e| list_failed("list", prefix, e))?;
         self.traffic().listed_keys += page.contents().len() as u64;
-        // Some servers send the count before the keys, others after.
+        // A truncated response may lack either keys or the key count, because servers send them in
+        // different orders. So require a count that matches the keys.
         let is_counted =
             page.key_count().is_some_and(|n| usize::try_from(n) == Ok(page.contents().len()));
         let objects = page.contents().iter().map(|object| self.listed(object)).collect();
@@ -783,7 +790,8 @@ impl RetryPolicy {
         let mut attempts = 0;
         let mut before: Option<Box<dyn Error + Send + Sync>> = None;
         loop {
-            // A proxy or a tunnel may buffer a whole block, and so hide its progress.
+            // A proxy or a tunnel may buffer a whole block, so that a healthy transfer shows no
+            // progress. Allow at least twice its expected duration before treating it as stalled.
             let expected = slot.map(Slot::begin_attempt).unwrap_or_default();
             let limit = stall_timeout.max(expected * 2).min(S3_CALL_TIMEOUT * 3 / 4);
             // Boxed because the future is large and many calls run concurrently.

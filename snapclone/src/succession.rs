@@ -1,5 +1,5 @@
-//! Ensures that a task makes exactly one backup, even if several runs work on it because new owners
-//! take over from owners that are presumed dead.
+//! Ensures that a backup task publishes only one backup, even if a snapclone instance (the task's
+//! *owner*) is presumed dead and another takes over and starts a second run.
 //!
 //! The owner records each run when it opens ([`RunGuard::opened`]), durably and fenced against
 //! earlier owners. Before its own run publishes ([`RunGuard::publishes`]), it stops all earlier
@@ -7,8 +7,8 @@
 //! owner stalls. One create-if-absent decides each run, and a run publishes only after it has won
 //! that race against all earlier runs.
 //!
-//! The next run still adopts the earlier run's blocks: it buries that run only after its own record
-//! protects them.
+//! A new run can still reuse the blocks of an earlier run, because it stops the earlier run only
+//! after its own record protects those blocks from garbage collection.
 
 use crate::error::{Result, TransferError};
 use crate::index::{Index, encode_index};
@@ -25,7 +25,7 @@ pub trait RunGuard: Sync {
     fn publishes(&self) -> impl Future<Output = Result<(), TransferError>> + Send;
 }
 
-/// The guard for a run without predecessors.
+/// A [`RunGuard`] that never stops its run, for a backup that no other process can take over.
 #[derive(Debug, Clone, Copy)]
 pub struct Unguarded;
 
@@ -54,8 +54,8 @@ pub fn published<'a>(
     })
 }
 
-/// Stops all of `runs` from publishing. If one has already published, returns its index. If the
-/// repository fails, only some runs may be buried.
+/// Stops all of `runs` from publishing. If one has already published, returns its index. After an
+/// error, some of the runs may still be able to publish.
 pub fn bury<'a>(
     repo: &'a Repository,
     runs: &'a [BackupKey],
@@ -64,7 +64,8 @@ pub fn bury<'a>(
         let mut found = None;
         for key in runs {
             let name = index_key(key.id);
-            // The existing object may be our own tombstone whose reply was lost. It holds no index.
+            // If the index key exists, it holds either the run's index or a tombstone, perhaps our
+            // own whose reply was lost. `finish` returns `None` for a tombstone.
             if !repo.backend.create(&name, encode_index(&repo.codec, &name, None)).await? {
                 found = found.or(finish(repo, key).await?);
             }
@@ -84,8 +85,8 @@ pub async fn forget(repo: &Repository, runs: &[BackupKey]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the index that a run has published, if any, and writes its links. The run may have died
-/// between the two.
+/// Returns the index that a run has published, if any, and writes its catalog links, because the
+/// run may have died after publishing and before writing them.
 async fn finish(repo: &Repository, run: &BackupKey) -> Result<Option<Index>> {
     let index = repo.index(run.id).await?;
     if let Some(index) = &index {

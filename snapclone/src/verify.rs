@@ -82,7 +82,8 @@ pub async fn verify(
         let mut reads = stream::iter(chosen).map(read).buffer_unordered(BACKUP_BLOCKS_PARALLEL);
         let mut skipped_bytes = leaf_bytes(index, leaf);
         while let Some((len, result)) = reads.next().await {
-            // Report progress per block. Per leaf, the task would seem stuck on a slow link.
+            // Report progress per block. On a slow link a whole leaf takes so long that the task
+            // would seem stuck.
             progress(u64::from(len));
             skipped_bytes -= u64::from(len);
             report.blocks += 1;

@@ -18,11 +18,12 @@ use std::time::Duration;
 const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A VM that has some of the volumes.
+/// A VM that owns some of the volumes to be snapshotted.
 struct Guest {
     name: String,
     volumes: Vec<u64>,
-    /// Names a volume that the guest has attached, if it is running.
+    /// The request that freezes this guest, which identifies it by one of its attached volumes.
+    /// `None` if the VM is not running.
     request: Option<m::FreezeVmRequest>,
 }
 

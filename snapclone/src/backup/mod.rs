@@ -1,7 +1,8 @@
 //! Backs up volumes of a cluster. The command line and service tasks share this procedure.
 //!
 //! The caller gets snapshots ([`take_snapshots`], [`find_snapshot`]), has [`Backup::copy`] store
-//! each, and deletes the temporary ones. If it dies first, the MDS deletes them.
+//! each, and deletes the temporary ones. If the caller dies before that, the MDS deletes the
+//! temporary snapshots.
 //!
 //! Invariants: once a snapshot has been looked up, it is referred to only by id. A clone's backup
 //! is complete without its parent's backup, so an unreadable parent does not make it fail.
@@ -29,7 +30,7 @@ use ogee_replication::Throttle;
 
 type Result<T, E = BackupError> = std::result::Result<T, E>;
 
-/// A failed backup. The next one reuses the blocks that it has stored.
+/// Why a backup failed. The volume's next backup reuses the blocks that the failed one had stored.
 #[derive(Debug, thiserror::Error)]
 #[expect(missing_docs, reason = "the messages explain the variants and their fields")]
 pub enum BackupError {
@@ -128,7 +129,8 @@ impl Backup<'_> {
         });
         let request = m::NoteBackupRequest { volume: index.disk.volume.0, backup, is_lost: false };
         match self.cluster.mds().note_backup(request).await {
-            // The volume is deleted, or the caller may only read it.
+            // The backup itself has succeeded, so it is no error if the volume was deleted
+            // meanwhile, or if the caller may only read it.
             Err(e) if matches!(e.kind, MdsErrorKind::NotFound | MdsErrorKind::Denied) => Ok(()),
             noted => noted.map(drop).map_err(failed("tell the MDS of the backup")),
         }
@@ -180,8 +182,8 @@ impl Backup<'_> {
 
     async fn open(&self, snapshot: &m::Snapshot, data_key: u64) -> Result<Volume> {
         let m::Snapshot { id, name, volume_path, .. } = snapshot;
-        // A hidden snapshot can only be opened by name. That is safe, because the name contains its
-        // id.
+        // A hidden snapshot can only be opened by name. Its name contains its id, so the name
+        // cannot have passed to another snapshot.
         let is_hidden = name.starts_with('.') && !is_temporary_snapshot(name);
         let wanted = VolumeRef {
             snapshot: Some(if is_hidden { name.clone() } else { id_text(*id) }),

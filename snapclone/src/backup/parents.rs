@@ -34,8 +34,8 @@ impl Backup<'_> {
         Box::pin(async move {
             let request = m::SnapshotRequest { snapshot: snapshot.id };
             let parents = match self.cluster.mds().list_clone_parents(request).await {
-                // A host may back up a snapshot that it can read, but has no access to the
-                // snapshot's parents.
+                // A hypervisor's certificate may allow it to read a snapshot, but not the snapshots
+                // that it was cloned from. The backup is then made without a parent.
                 Err(error) if error.kind == MdsErrorKind::Denied => return Ok(None),
                 listed => listed.map_err(failed(format!("look up {}", snapshot.volume_path)))?,
             };

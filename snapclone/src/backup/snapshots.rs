@@ -40,7 +40,7 @@ pub async fn find_snapshot(mds: &MdsClient, volume: &str, name: &str) -> Result<
     found.ok_or_else(|| BackupError::NoSnapshot { volume: volume.into(), name: name.into() })
 }
 
-/// Keeps the temporary snapshots of a command from expiring, until it is dropped.
+/// Keeps the temporary snapshots of a command from expiring, until the returned future is dropped.
 pub async fn renew_snapshots(mds: &MdsClient, taken: &[m::Snapshot]) -> Infallible {
     let request = m::RenewSnapshotsRequest { snapshots: taken.iter().map(|it| it.id).collect() };
     loop {
@@ -53,8 +53,9 @@ pub async fn renew_snapshots(mds: &MdsClient, taken: &[m::Snapshot]) -> Infallib
 
 /// Deletes a temporary snapshot, unless it or its volume is gone.
 pub async fn delete_snapshot(mds: &MdsClient, volume: &str, name: &str) -> Result<()> {
-    // Use the trash call, because operators may make it too. It deletes a temporary snapshot at
-    // once, without putting it into the trash.
+    // Call `TrashSnapshot` rather than `DeleteSnapshot`, because the operator role may call only
+    // the former. The MDS deletes a temporary snapshot at once anyway, without putting it into the
+    // trash.
     let request = m::DeleteSnapshotRequest { path: volume.into(), name: name.into() };
     match mds.trash_snapshot(request).await {
         Err(error) if error.kind == MdsErrorKind::NotFound => Ok(()),

@@ -1,4 +1,5 @@
-//! Garbage collection: deletes the blocks and objects that removed backups and dead runs have left.
+//! Garbage collection: deletes the blocks and objects that removed backups and interrupted backup
+//! runs have left behind.
 //!
 //! It may run concurrently with backups and other collections, and may crash or pause at any point;
 //! `docs/internals/formats/backup.md` explains why that is safe. Invariants:
@@ -30,24 +31,25 @@ use std::time::Duration;
 /// The result of [`Maintenance::collect`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct GcReport {
-    /// Runs abandoned.
+    /// The number of unfinished backup runs that were abandoned, so that they can never publish.
     pub runs_given_up: u64,
-    /// Removed backups of which nothing is left.
+    /// The number of removed backups whose last trace in the repository was deleted.
     #[serde(rename = "backups_deleted")]
     pub backups: u64,
     /// Removed backups whose data stays for now, because of an Object Lock, the grace period, or a
     /// run or volume that uses them.
     pub backups_waiting: u64,
-    /// Removed backups that stay, because an intruder could have removed them.
+    /// Removed backups whose data is kept, because no retention rule explains their removal, so an
+    /// intruder could have removed them.
     pub distrusted: Vec<BackupId>,
     /// Backups that are now marked as damaged, because the storage has lost some of their blocks.
     pub damaged: Vec<BackupId>,
     /// Blocks deleted.
     #[serde(rename = "blocks_deleted")]
     pub blocks: u64,
-    /// Their size in the storage.
+    /// The bytes that the deleted blocks took in the storage.
     pub freed_bytes: u64,
-    /// Blocks that are needed.
+    /// The number of blocks that were kept, because a backup or an unfinished run may need them.
     #[serde(rename = "blocks_kept")]
     pub kept_blocks: u64,
     /// Unneeded blocks that could not be deleted because of an Object Lock.
@@ -71,30 +73,34 @@ struct Collection<'a> {
     copies: HashMap<BackupId, History>,
     /// Removed backups whose data may be deleted once their index is gone.
     released: BTreeSet<BackupId>,
-    /// Backups whose index was gone before step 4, and that nobody is known to use.
+    /// Removed backups that no longer protect their blocks: their index was gone before step 4 of
+    /// [`Maintenance::collect`], and no backup run or volume is known to use them.
     dead: HashSet<BackupId>,
-    /// The runs whose unreferenced blocks may be deleted: they had blocks before step 4, and no
-    /// open run is known to protect them.
+    /// The backup runs whose unreferenced blocks may be deleted. These runs already had blocks in
+    /// step 3 of [`Maintenance::collect`], and no unfinished run is known to need their blocks.
     closed: HashSet<u64>,
-    /// Number of live blocks that the sweep has found. A shortfall means that blocks are missing.
+    /// How many of the blocks that backups need were seen while the blocks were listed for
+    /// deletion. If fewer are seen than needed, the storage may have lost blocks.
     live_found: Mutex<usize>,
     report: Mutex<GcReport>,
 }
 
 impl Maintenance<'_> {
-    /// Collects garbage. Abandons runs without a heartbeat for `abandon_after`; if such a run is
-    /// still alive, it fails when it publishes.
+    /// Collects garbage. Backup runs that have sent no heartbeat for `abandon_after` are abandoned.
+    /// If such a run is in fact still alive, it fails when it tries to publish its backup.
     ///
     /// # Errors
-    /// The repository fails, the keys may not delete, a backup is damaged, or another collection
-    /// overtakes this one. Live backups are untouched, and a retry is safe.
+    /// Fails if the storage fails, the credentials lack the permission to delete, a backup is
+    /// damaged, or a concurrent collection overtakes this one. Existing backups are untouched, and
+    /// a retry is safe.
     pub fn collect(&self, abandon_after: Duration) -> BoxFuture<'_, Result<GcReport>> {
         Box::pin(async move {
             self.repo.backend.is_fit().await?;
             self.check_may_purge().await?;
             let receipts = self.receipts().await?;
-            // 1. Find the backups whose index is gone. This must come before step 4, so that any
-            //    run or volume that uses one of them has already announced itself.
+            // 1. Find the backups whose index is gone. This must come before step 4: a backup run
+            //    or a lazy restore writes its record or pin before it reads an index, so step 4
+            //    will see everybody who still uses one of these backups.
             let copies = self.copies().await?;
             let mut collection = Collection {
                 maintenance: self,
@@ -107,17 +113,22 @@ impl Maintenance<'_> {
                 report: Mutex::default(),
             };
             collection.purge_released_indexes().await?;
-            // 2. Abandon dead runs, so that they can never publish.
+            // 2. Abandon the backup runs that have stopped sending heartbeats, so that none of them
+            //    can later publish a backup whose blocks we have deleted.
             collection.give_up(abandon_after).await?;
-            // 3. List blocks before open runs, so that none belongs to a run that starts later.
+            // 3. Note which runs have stored blocks; only their blocks may be deleted. This must
+            //    come before step 4, so that a run which starts too late to be seen there loses no
+            //    blocks.
             collection.closed = self.runs_with_blocks().await?;
-            // 4. Spare what open runs and lazily restored volumes use. This listing and the next
-            //    are made twice, because anything that they miss would count as garbage.
+            // 4. Protect the blocks that unfinished runs and lazily restored volumes use. The
+            //    listings here and in step 5 are made twice, because anything that they miss would
+            //    be deleted as garbage.
             for _ in 0..2 {
                 collection.spare_what_is_used().await?;
             }
-            // 5. List indexes after runs, and copies after indexes. A backup moves through them in
-            //    that order, so it cannot be missed.
+            // 5. List the indexes, and then their copies under `removed/`. A backup is first a run,
+            //    then an index, and finally a copy. Listing in that same order cannot miss a backup
+            //    that changes its state meanwhile.
             for _ in 0..2 {
                 self.add_new_slots(&mut collection.survey).await?;
                 collection.copies.extend(self.copies().await?);
@@ -129,7 +140,7 @@ impl Maintenance<'_> {
                 return Err(RepoError::new(RepoErrorKind::Unavailable, "collect", url, why));
             }
             let live = collection.live_blocks().await?;
-            // 6. Delete.
+            // 6. Delete the blocks and other objects that nothing needs.
             self.walk(BLOCKS, |block| collection.sweep_block(block, &live)).await?;
             collection.repair_catalog().await?;
             Box::pin(collection.sweep_small_objects()).await?;
@@ -144,7 +155,7 @@ impl Maintenance<'_> {
         })
     }
 
-    /// Fails with [`RepoErrorKind::Denied`] unless the keys may delete objects permanently.
+    /// Fails with [`RepoErrorKind::Denied`] unless the credentials may delete objects permanently.
     pub(crate) async fn check_may_purge(&self) -> Result<()> {
         self.repo.backend.delete(DELETION_PROBE).await?;
         self.sweep(DELETION_PROBE, &|_| true).await
@@ -171,8 +182,9 @@ impl Maintenance<'_> {
 }
 
 impl Collection<'_> {
-    /// In a versioned bucket, permanently deletes the indexes whose removal is trusted, as far as
-    /// Object Locks allow.
+    /// In a versioned bucket, removing a backup only hides its index. This permanently deletes
+    /// those hidden indexes whose removal a retention rule explains or the operator has confirmed,
+    /// unless an Object Lock prevents it.
     async fn purge_released_indexes(&mut self) -> Result<()> {
         let verdict = self.maintenance.verdict(&self.survey, &[]).await?;
         let report = self.report.get_mut();
@@ -238,7 +250,8 @@ impl Collection<'_> {
                 continue;
             }
             let key = index_key(run.id);
-            // If the key exists, the run has just published or was already abandoned.
+            // Write a tombstone under the run's index key. If that key already exists, the run has
+            // just published its backup or was already abandoned.
             let is_given_up =
                 backend.create_from_reserve(&key, encode_index(codec, &key, None)).await?;
             self.report.get_mut().runs_given_up += u64::from(is_given_up);
@@ -266,7 +279,8 @@ impl Collection<'_> {
         Ok(())
     }
 
-    /// The blocks of all indexes, and of the copies that are not dead.
+    /// Returns the blocks that must be kept: those of every backup that has an index, and those of
+    /// the removed backups that may still be in use.
     async fn live_blocks(&mut self) -> Result<HashSet<BlockRef>> {
         self.dead.retain(|id| !self.survey.has_index(*id));
         for id in &self.survey.vanished {
@@ -284,9 +298,9 @@ impl Collection<'_> {
             return Err(failure);
         }
         self.refuse_damaged_backups(&mut unreadable).await?;
-        // Stop if a removed backup that may be in use has an unreadable leaf, because its blocks
-        // are then unknown. Another collection may have deleted the leaf, after a run that shares
-        // its blocks ended.
+        // Stop if a removed backup that may still be in use has an unreadable leaf (a list of its
+        // blocks), because we then cannot tell which blocks to keep. This can happen without any
+        // damage: another collection may have deleted the leaf after the backup's last user ended.
         if let Some(id) = unreadable.keys().find_map(|leaf| of_copies.get(leaf)) {
             let why = "it is removed and incomplete, but may be in use, so no block was deleted; \
                 try again when other collections, backups and its lazy restores have ended";
@@ -300,8 +314,9 @@ impl Collection<'_> {
         Ok(blocks)
     }
 
-    /// Marks the backups that have one of the `bad` leaves as damaged, and fails if there is any.
-    /// Released backups are exempt, because their data may be deleted anyway.
+    /// Marks every backup that has one of the unreadable leaves in `bad` as damaged, and then
+    /// fails, because we cannot tell which blocks such a backup needs. Backups in `self.released`
+    /// are exempt, because their data may be deleted anyway.
     async fn refuse_damaged_backups(&self, bad: &mut HashMap<LeafRef, RepoError>) -> Result<()> {
         let repo = self.maintenance.repo;
         let mut first = None;
@@ -372,7 +387,8 @@ impl Collection<'_> {
         Ok(())
     }
 
-    /// Deletes dangling catalog links, and creates those that listed backups lack.
+    /// Deletes the catalog links whose backup is gone, and recreates missing links of existing
+    /// backups.
     async fn repair_catalog(&self) -> Result<()> {
         let listed =
             self.survey.backups().filter(|b| !b.facts.is_removed() && !b.facts.is_contested);
@@ -392,7 +408,8 @@ impl Collection<'_> {
         let missing = std::mem::take(&mut *missing.lock());
         for link in missing {
             (self.maintenance.progress)();
-            // The backup may have been removed since the survey.
+            // Check the index again, so that we do not recreate the link of a backup that was
+            // removed after the indexes were listed.
             if let Some(key) = BackupKey::parse(link)
                 && backend.exists(&index_key(key.id)).await?
             {
@@ -410,7 +427,8 @@ impl Collection<'_> {
         if self.dead.contains(&id) || self.survey.slots.contains_key(&id) {
             return Ok(!self.survey.has_index(id));
         }
-        // The backup may be newer than the survey.
+        // The backup may have been published after we listed the indexes, so look for its index now
+        // before treating the link as dangling.
         Ok(!self.maintenance.repo.backend.originals().exists(&index_key(id)).await?)
     }
 
@@ -451,9 +469,10 @@ impl Collection<'_> {
 
     /// Deletes the index copies of dead backups, after writing a receipt.
     ///
-    /// The copy is the last trace of a backup. Once it is gone, a concurrent collection could miss
-    /// both this backup and the one that took over its blocks. The new receipt tells that
-    /// collection to stop.
+    /// The copy under `removed/` is the last trace of a backup. Once it is gone, a concurrent
+    /// collection could see neither this backup nor a newer one that shares its blocks, and delete
+    /// those blocks. The receipt prevents that, because a collection that finds a new receipt stops
+    /// before it deletes any block.
     async fn delete_dead_copies(&self) -> Result<()> {
         let Self { maintenance, dead, .. } = self;
         if dead.is_empty() {
@@ -472,7 +491,7 @@ impl Collection<'_> {
     }
 }
 
-/// The error for a backup whose blocks are unknown.
+/// The error for a backup that cannot be read, so that we cannot tell which blocks it needs.
 fn unreadable(id: BackupId, is_removed: bool, cause: RepoError) -> RepoError {
     let why = match cause.kind {
         RepoErrorKind::Corrupt if is_removed => {

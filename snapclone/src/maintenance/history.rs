@@ -17,7 +17,7 @@ impl History {
         &self.newest().key
     }
 
-    /// The backup that the key names after `prefix`.
+    /// Parses the part of the key after `prefix` as a backup id.
     pub(super) fn id_below(&self, prefix: &str) -> Option<BackupId> {
         self.key().strip_prefix(prefix)?.parse().ok()
     }
@@ -32,12 +32,14 @@ impl History {
         self.0.iter().rev().filter(|version| !version.is_delete_marker).collect()
     }
 
-    /// The content that was written first.
+    /// The oldest version that has content. Maintenance trusts only this version, because an
+    /// intruder may have written the later ones.
     pub(super) fn original(&self) -> Option<&ObjectVersion> {
         self.0.iter().rfind(|version| !version.is_delete_marker)
     }
 
-    /// Corrects the date of the original version, which is known to have existed at `unix_ms`.
+    /// Moves the date of the oldest version back to `unix_ms`, a time at which it is known to have
+    /// existed. Some servers reset a version's date when its lock is renewed.
     pub(super) fn backdate(&mut self, unix_ms: u64) {
         if let Some(place) = self.0.iter().rposition(|version| !version.is_delete_marker) {
             self.0[place].stored_unix_ms = self.0[place].stored_unix_ms.min(unix_ms);
@@ -83,7 +85,8 @@ impl Maintenance<'_> {
         Ok(true)
     }
 
-    /// Purges the keys below `prefix` that are garbage, as far as locks allow.
+    /// Purges the keys below `prefix` that are garbage, except for versions that an Object Lock
+    /// protects.
     pub(super) async fn sweep(
         &self,
         prefix: &str,

@@ -25,15 +25,16 @@ const LOCK_MARGIN: Duration = Duration::from_secs(2 * 86_400);
 /// The result of [`Maintenance::lock`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct LockReport {
-    /// Backups that are locked.
+    /// The number of backups that are now locked.
     pub backups: u64,
-    /// The time until which they are locked at least, in milliseconds since 1970.
+    /// Those backups are locked at least until this time, in milliseconds since 1970.
     pub until_unix_ms: u64,
     /// Objects whose lock was extended.
     pub extended: u64,
     /// Objects whose lock was long enough.
     pub unchanged: u64,
-    /// Objects that keep their first lock, because this server would change their date on renewal.
+    /// The number of objects whose lock was not extended, because this server would also reset
+    /// their date, which retention and rewinding rely on.
     pub skipped: u64,
     /// Removed backups that were locked, because an intruder could have removed them.
     pub distrusted: Vec<BackupId>,
@@ -64,8 +65,8 @@ impl Maintenance<'_> {
                 report: Mutex::default(),
                 first_error: Mutex::default(),
             };
-            // Lock one object first, so that keys without the permission fail before the whole
-            // repository is read.
+            // Lock one object first, so that credentials without the permission fail before the
+            // whole repository is read.
             for description in self.histories(REPOSITORY).await?.into_iter().take(1) {
                 if let Some(original) = description.original() {
                     renewal.extend(original).await?;
@@ -90,7 +91,7 @@ impl Maintenance<'_> {
             .or(default.map(|(_, period)| period + LOCK_MARGIN))
             .ok_or_else(|| refused("the bucket has no default retention; set one, or add --for"))?;
         let until_unix_ms = backend.server_unix_ms().await?.saturating_add(millis(period));
-        // Not all servers keep fractions of a second.
+        // Round down to a whole second, because some servers drop fractions of a second.
         let until_unix_ms = until_unix_ms / 1000 * 1000;
         Ok(ObjectLock {
             mode: default.map_or(LockMode::Governance, |(mode, _)| mode),
@@ -153,9 +154,11 @@ impl Renewal<'_> {
                 self.report.lock().skipped += 1;
                 return Ok(());
             }
-            // Lock every version, because only reading them could tell which are genuine.
+            // Lock every version of the object. An intruder may have added some, and we could tell
+            // the genuine version only by reading them all.
             for version in history.contents() {
-                // A collection may have deleted it since it was listed.
+                // Ignore a missing version, because garbage collection may have deleted it since it
+                // was listed.
                 match if_found(self.extend(version).await) {
                     Ok(_) => {}
                     Err(e) if is_outage(&e) => return Err(e),

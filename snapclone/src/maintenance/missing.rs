@@ -1,7 +1,7 @@
 //! Finds the backups whose blocks the storage has lost, for example to a bucket's expiry rule.
 //!
-//! An incremental backup reuses its base's blocks without reading them, so it inherits such a loss
-//! until the base gets a damage mark. Nothing here deletes data.
+//! An incremental backup reuses its base's blocks without reading them, so each new backup would
+//! lack the same blocks until the base is marked as damaged. Nothing here deletes data.
 
 use super::history::History;
 use super::survey::{LeafRef, Survey};
@@ -34,8 +34,8 @@ impl Maintenance<'_> {
         for backup in listed {
             (self.progress)();
             let key = &backup.facts.key;
-            // Check that the index still exists. Otherwise a collection may have deleted the block
-            // legitimately.
+            // Mark the backup only if its index still exists. If the backup was removed meanwhile,
+            // garbage collection may have deleted its blocks legitimately.
             if backup.leaves.iter().any(|leaf| incomplete.contains(&Some(*leaf)))
                 && self.repo.backend.exists(&index_key(key.id)).await?
             {

@@ -3,8 +3,8 @@
 //! Maintenance needs no cluster, and may run with more powerful access keys than the backups use.
 //! It therefore assumes that an intruder has the backup keys and the encryption key, and trusts
 //! only the storage's clock and the first version of each object. Invariant: nothing that was
-//! written within the grace period can make it delete a backup, or stop locking one. ADR 0038 has
-//! the reasons.
+//! written within the grace period (the time that the operator has to notice an attack) can make
+//! maintenance delete a backup, or stop locking one. ADR 0038 has the reasons.
 //!
 //! | file | contents |
 //! | --- | --- |
@@ -39,14 +39,15 @@ use crate::repository::Repository;
 use ogee_client::MdsClient;
 use std::time::Duration;
 
-/// Requests in flight.
+/// The number of concurrent requests to the storage.
 const PARALLEL: usize = 16;
 
 /// A repository and the settings for maintaining it.
 pub struct Maintenance<'a> {
     /// The repository, preferably opened with [`RepoLocation::open_for_maintenance`].
     pub repo: &'a Repository,
-    /// What to trust.
+    /// The grace period, the operator's retention overrides, and the removals that the operator has
+    /// confirmed.
     pub rules: MaintenanceRules,
     /// A cluster to ask which backups its lazily restored volumes need, in addition to the pins.
     pub mds: Option<&'a MdsClient>,

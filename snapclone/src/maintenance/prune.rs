@@ -31,7 +31,8 @@ pub struct PruneReport {
 pub struct PolicySummary {
     /// The text of its [`PolicyRef`].
     pub policy: String,
-    /// The rules that apply to some of its backups.
+    /// The distinct retention rules among the policy's backups. Each backup records the rules that
+    /// were in force when it was made.
     pub keep: Vec<Keep>,
     /// Backups that stay.
     pub kept: u64,
@@ -68,14 +69,16 @@ impl Maintenance<'_> {
         let rules = MaintenanceRules { keep: Some(keep), policy: Some(policy), ..rules };
         let this = Maintenance { rules, ..*self };
         let (survey, mut needed) = this.survey_with_bases().await?;
-        // All other backups stay, and so must their parents.
+        // Treat the backups of other policies and manual backups as needed, so that neither they
+        // nor their parent backups are removed.
         let others = survey.backups().filter(|backup| backup.facts.policy() != Some(policy));
         needed.extend(others.map(|backup| backup.facts.key.id));
         Ok(Vec::from_iter(this.verdict(&survey, &needed).await?.expired))
     }
 
-    /// Surveys the repository, and also returns the bases of open runs. Those must stay, because a
-    /// run may be about to name its base as its parent.
+    /// Reads all indexes, and also returns the backups on which unfinished backup runs build. Those
+    /// backups must not be removed, because a run may be about to record one as the parent of its
+    /// own backup.
     async fn survey_with_bases(&self) -> Result<(Survey, Vec<BackupId>)> {
         let mut survey = self.survey().await?;
         let open = self.open_runs(&mut survey).await?;

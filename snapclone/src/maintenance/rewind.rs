@@ -54,7 +54,7 @@ impl Maintenance<'_> {
             if !backend.is_versioned().await? {
                 return Err(refused("only a bucket with versioning keeps its past"));
             }
-            // Refuses a time in the future.
+            // This call is made only because it fails if `unix_ms` is in the future.
             backend.as_of(unix_ms).await?;
             let link_dates = self.link_dates().await?;
             let report = Mutex::default();
@@ -65,7 +65,8 @@ impl Maintenance<'_> {
             if !is_dry_run {
                 self.check_may_purge().await?;
             }
-            // Restore each kind of object before the kinds that refer to it.
+            // Restore each kind of object before the kinds that refer to it, so that an interrupted
+            // rewind leaves no visible index without its blocks.
             for prefix in [BLOCKS, PINS, PROFILES, DAMAGED, INDEXES, CATALOG, SITES, REPOSITORY] {
                 self.walk(prefix, |history| rewind.put_back(history)).await?;
             }
@@ -75,8 +76,9 @@ impl Maintenance<'_> {
 }
 
 impl Rewind<'_> {
-    /// Corrects dates that a lock renewal may have changed. Blocks and the repository's description
-    /// never change, so they count as having always existed.
+    /// Corrects the date of an object's oldest version, which some servers reset when its lock is
+    /// renewed. Blocks and the repository's description never change, so they count as having
+    /// always existed. An index gets the date of its catalog link.
     fn with_true_dates(&self, mut history: History) -> History {
         if is_timeless(history.key()) {
             history.backdate(0);
@@ -144,8 +146,9 @@ impl Rewind<'_> {
         for version in history.contents() {
             match self.maintenance.read_index(id, version).await {
                 Ok(Some(index)) if !self.is_dry_run => {
-                    // Mark the backup as damaged, because it may be forged. It can then never
-                    // displace a good backup in retention.
+                    // This backup appeared after the rewind time, so an attacker may have forged
+                    // it. Mark it as damaged, so that retention never deletes a good backup in its
+                    // favour.
                     repo.backend.create(&index.key().damage_mark(), Vec::new()).await?;
                 }
                 Err(e) if e.kind != RepoErrorKind::Corrupt => return Err(e),
@@ -157,8 +160,9 @@ impl Rewind<'_> {
         if matches!(shown, Ok(None)) {
             return Ok(());
         }
-        // Corrupt data written over a backup that was already removed at the rewind time is not a
-        // later backup, so do not report it as one.
+        // Report the backup as removed by this rewind, with one exception: its key existed before
+        // the rewind time and now holds corrupt data. That is garbage written over a backup that
+        // was already removed, and not a new backup.
         let is_rubbish = shown.is_err_and(|e| e.kind == RepoErrorKind::Corrupt);
         if !is_rubbish || history.0.iter().all(|version| version.stored_unix_ms > self.unix_ms) {
             self.report.lock().removed.push(id);

@@ -1,4 +1,5 @@
-//! Decides which site records are still needed.
+//! Decides which site records are still needed. A site record lists a cluster's volumes, tenants
+//! and policies at one time.
 //!
 //! For each cluster, the needed records are those stored within the grace period and the last one
 //! before it. The two records around each backup are needed too, to restore the site as of that
@@ -24,7 +25,8 @@ pub(super) struct SiteRecords {
 struct Timeline(BTreeSet<(u64, usize)>);
 
 impl Timeline {
-    /// The last record before a time, and the next one.
+    /// The listing positions of the last record before `unix_ms`, and of the first record at or
+    /// after it.
     fn around(&self, unix_ms: u64) -> impl Iterator<Item = usize> {
         let before = self.0.range(..(unix_ms, 0)).next_back();
         before.into_iter().chain(self.0.range((unix_ms, 0)..).next()).map(|(_, place)| *place)
@@ -32,8 +34,8 @@ impl Timeline {
 }
 
 impl Maintenance<'_> {
-    /// Divides the site records into needed and superseded ones. Backups that are `released` need
-    /// none.
+    /// Divides the site records into needed and superseded ones. No record is kept for the backups
+    /// in `released`, whose data is about to be deleted.
     pub(super) async fn site_records(
         &self,
         survey: &Survey,

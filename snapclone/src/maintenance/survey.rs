@@ -22,11 +22,12 @@ use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-/// A leaf that is not all zeros.
+/// A reference to a leaf, which is a block that lists the data blocks of one part of a volume.
+/// Leaves of parts that are all zeros are not stored, and have no reference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct LeafRef {
     block: BlockRef,
-    /// The number of blocks that it lists.
+    /// The number of data blocks that the leaf lists.
     len: usize,
 }
 
@@ -53,7 +54,8 @@ pub(super) enum SlotContent {
     Unreadable(RepoError),
 }
 
-/// The current and former content of a run's index key. Its existence means that the run has ended.
+/// All versions under a backup run's index key, and what they hold. If the key exists, the run has
+/// ended: it has either published an index or been abandoned with a tombstone.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub history: History,
@@ -90,12 +92,13 @@ impl Survey {
     }
 }
 
-/// A run that has a record and no index.
+/// A backup run that has begun, and has neither published its backup nor been abandoned.
 #[derive(Debug)]
 pub(super) struct OpenRun {
     pub id: BackupId,
     pub began_unix_ms: u64,
-    /// `None` if it is damaged.
+    /// The run's record, which names the backups and runs whose blocks it uses; `None` if the
+    /// record is damaged.
     pub record: Option<RunRecord>,
 }
 
@@ -135,7 +138,8 @@ impl Maintenance<'_> {
         Ok(dates)
     }
 
-    /// Fails if an object has the name of a folder. Some servers then list nothing below it.
+    /// Fails if an object has the same name as one of `folders`. Some servers then list nothing in
+    /// that folder, so that backups would be overlooked and could lose their blocks.
     pub(super) async fn check_listable(&self, folders: &[&str]) -> Result<()> {
         for name in folders.iter().map(|folder| folder.trim_end_matches('/')) {
             if self.repo.backend.has_any_version(name).await? {
@@ -188,8 +192,8 @@ impl Maintenance<'_> {
                         backup.links.extend(self.repo.links(&index));
                     }
                 }
-                // The tombstone came first, so later versions are from creates that lost the race
-                // for this key.
+                // A tombstone precedes any index, so the run was abandoned. This server also stores
+                // conditional puts that lost the race for a key, so later versions do not count.
                 Ok(None) if found.is_none() && self.first_version_wins(history).await? => {
                     return Ok(SlotContent::Tombstone);
                 }
@@ -209,7 +213,7 @@ impl Maintenance<'_> {
         Ok(SlotContent::Backup(Box::new(backup)))
     }
 
-    /// Whether a plain read finds this index.
+    /// Whether an ordinary read, which names no version, returns exactly this index.
     async fn is_shown(&self, index: &Index) -> Result<bool> {
         match self.repo.index(index.id).await {
             Err(e) if is_outage(&e) => Err(e),
@@ -217,7 +221,8 @@ impl Maintenance<'_> {
         }
     }
 
-    /// Whether the server may have stored the later versions for creates that did not succeed.
+    /// Whether only the first version of this key counts. That is the case on a server that also
+    /// stores a failed create-if-absent as a new version.
     async fn first_version_wins(&self, history: &History) -> Result<bool> {
         let has_marker = history.0.iter().any(|version| version.is_delete_marker);
         Ok(history.0.len() > 1 && !has_marker && self.repo.backend.stores_lost_creates().await?)
@@ -281,15 +286,18 @@ impl Maintenance<'_> {
         record.ok_or_else(|| RepoError::corrupt(&version.key, "invalid run record"))
     }
 
-    /// Lists the pins and the notes that release them. Each comes with the backup that it still
-    /// protects, if any.
+    /// Lists the pins, which protect the backups that lazily restored volumes read from, and the
+    /// `.released` objects that cancel pins. Each comes with the backup that it still protects, if
+    /// any.
     pub(super) async fn pins(&self, survey: &Survey) -> Result<Vec<(History, Option<BackupId>)>> {
         let all = self.histories(PINS).await?;
         let mut holding = HashMap::new();
         for history in &all {
             let newest = history.newest();
             let is_settled = self.rules.is_settled(newest.stored_unix_ms, survey.now_unix_ms);
-            // A release note sorts after its pin, so the pin has already been inserted.
+            // A `.released` object sorts after the pin that it cancels, so that pin is already in
+            // `holding`. It counts only after the grace period, because an intruder may have
+            // written it.
             if let Some(pin) = history.key().strip_suffix(RELEASED) {
                 if is_settled && !newest.is_delete_marker {
                     holding.remove(pin);
@@ -311,7 +319,8 @@ impl Maintenance<'_> {
         Ok(all.into_iter().map(with_backup).collect())
     }
 
-    /// The backups that lazy volumes may depend on.
+    /// The backups from which lazily restored volumes may still read, according to the pins and, if
+    /// we have a cluster, its MDS.
     pub(super) async fn pinned(&self, survey: &Survey) -> Result<HashSet<BackupId>> {
         let own = BackupDependents::ask(self.mds).await?;
         let pins = self.pins(survey).await?;

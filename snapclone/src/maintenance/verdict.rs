@@ -64,10 +64,10 @@ pub struct MaintenanceRules {
     /// The time that the operator has to notice an attack. Objects stored more recently than this
     /// make no backup expire.
     pub grace: Duration,
-    /// Replaces the counts that the backups have recorded.
+    /// If set, these retention counts apply instead of those recorded in the backups.
     pub keep: Option<Keep>,
-    /// A whole series expires if its newest backup is this much older than the newest backup of any
-    /// policy.
+    /// If set, all backups that a policy made of a volume expire once the newest of them is this
+    /// much older than the repository's newest backup of any policy.
     pub retire_after: Option<Duration>,
     /// Confines `keep` and `retire_after` to one policy.
     pub policy: Option<PolicyRef>,
@@ -82,9 +82,10 @@ pub struct MaintenanceRules {
 pub(super) struct BackupFacts {
     pub key: BackupKey,
     pub parent: Option<BackupId>,
-    /// The backups of its volume's shared snapshots. Like its parent, they stay as long as it does.
+    /// The backups of the volume's shared snapshots. Like the parent backup, they must be kept for
+    /// as long as this backup is.
     pub templates: Vec<BackupId>,
-    /// The volumes of its group.
+    /// The volumes that were backed up together with this one, at the same instant.
     pub members: Vec<DiskId>,
     pub retention: Option<Retention>,
     pub stored_unix_ms: u64,
@@ -113,9 +114,9 @@ impl BackupFacts {
 /// What is to become of the backups. Those in none of the sets stay.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Verdict {
-    /// Listed backups that a prune removes.
+    /// Backups that are not removed yet but have expired, so that a prune removes them.
     pub expired: BTreeSet<BackupId>,
-    /// Removed backups whose data may go.
+    /// Removed backups whose data garbage collection may now delete.
     pub released: BTreeSet<BackupId>,
     /// Backups that would be expired or released, were it not for the grace period or because they
     /// are in use.
@@ -132,12 +133,14 @@ impl MaintenanceRules {
         Self { grace, keep: None, retire_after: None, policy: None, trusted, trusts_all: false }
     }
 
-    /// Whether something was stored before the grace period.
+    /// Whether an object is older than the grace period, so that the operator has had time to
+    /// notice if an intruder wrote it.
     pub(super) fn is_settled(&self, stored_unix_ms: u64, now_unix_ms: u64) -> bool {
         is_older(stored_unix_ms, self.grace, now_unix_ms)
     }
 
-    /// Whether the operator confirms a removal.
+    /// Whether the operator has confirmed that this backup was removed on purpose, so that its data
+    /// may be deleted.
     pub(super) fn trusts(&self, id: BackupId, removed_unix_ms: u64, now_unix_ms: u64) -> bool {
         self.trusted.contains(&id)
             || self.trusts_all && self.is_settled(removed_unix_ms, now_unix_ms)
@@ -147,16 +150,16 @@ impl MaintenanceRules {
         self.policy.is_none() || self.policy == backup.policy()
     }
 
-    /// The retention rule that a backup contributes to its series, with the operator's `keep`
-    /// applied.
+    /// The retention rule recorded in a backup, with its counts replaced by `self.keep` if the
+    /// operator has set that for the backup's policy.
     pub(super) fn retention_of(&self, backup: &BackupFacts) -> Retention {
         let mut rule = backup.retention.clone().unwrap_or(Retention::new(&Keep::default(), ""));
         rule.keep = self.keep.filter(|_| self.covers(backup)).unwrap_or(rule.keep);
         rule
     }
 
-    /// Decides the fate of each backup. `damaged` backups do not displace older ones, and `needed`
-    /// backups stay.
+    /// Decides the fate of each backup. A backup in `damaged` never makes an older one expire, and
+    /// a backup in `needed` is always kept.
     pub(super) fn judge(
         &self,
         backups: &[&BackupFacts],
@@ -192,7 +195,8 @@ pub(super) fn is_older(stored_unix_ms: u64, age: Duration, now_unix_ms: u64) -> 
 #[derive(Clone, Copy)]
 struct Judge<'a> {
     rules: &'a MaintenanceRules,
-    /// For this long, a removed backup is judged like a listed one.
+    /// For this long after its removal, a backup expires only under the same conditions as one that
+    /// was not removed.
     removal_grace: Duration,
     backups: &'a [&'a BackupFacts],
     damaged: &'a HashSet<BackupId>,
@@ -202,8 +206,9 @@ struct Judge<'a> {
 impl Judge<'_> {
     /// The backups that may be deleted.
     fn dispensable(&self, needed: &HashSet<BackupId>) -> HashSet<BackupId> {
-        // Evaluate retention twice. A removed backup may displace only backups that were themselves
-        // removed before the grace period.
+        // Evaluate retention twice: without and with the removed backups. The second result applies
+        // only to backups that were removed before the grace period. Otherwise an existing backup
+        // could expire in favour of a newer one that is itself removed.
         let if_listed = self.expired(&|backup| self.counts(backup) && !backup.is_removed());
         let if_removed = self.expired(&|backup| self.counts(backup));
         let mut going = HashMap::new();
@@ -241,7 +246,9 @@ impl Judge<'_> {
         backup.removed_unix_ms.is_some_and(is_trusted)
     }
 
-    /// Whether a backup counts towards retention, so that it may displace older backups.
+    /// Whether a backup counts towards the retention rules, and so can make older backups expire.
+    /// It must be older than the grace period, plausibly dated, undamaged, and not confirmed as
+    /// removed.
     fn counts(&self, backup: &BackupFacts) -> bool {
         self.is_settled(backup)
             && backup.taken_unix_ms() == backup.key.snapshot_unix_ms

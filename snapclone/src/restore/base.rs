@@ -14,12 +14,14 @@ use ogee_common::name::id_text;
 use ogee_common::rng;
 use ogee_proto::mds::{self as m, ContentBase};
 
-/// Pages that are compared with the backup.
+/// How many random pages of the volume are compared with the backup.
 const SAMPLES: usize = 32;
 /// Build on the head if at least this many samples equal the backup.
 const INTACT_MIN: usize = 6;
 
-/// Compares random pages of a volume's own data with the backup. `device` is that volume.
+/// Chooses whether a restore in place builds on the volume's current content or on its clone
+/// parent, by comparing random pages that the volume has written with the backup. `device` is the
+/// open volume.
 pub(super) async fn choose(
     mds: &MdsClient,
     copier: &Copier<'_, Volume>,
@@ -59,8 +61,8 @@ async fn template_of(
     }
 }
 
-/// The base to try next after a copy on `base` has failed on unreadable data, which must not stay
-/// below the volume. `None` if no other base would help.
+/// If a restore on top of `base` failed because existing data was unreadable, returns a base that
+/// leaves that data out. `None` if no other base would help.
 pub(super) fn after(base: ContentBase, error: &TransferError) -> Option<ContentBase> {
     match base {
         _ if !is_unreadable(error) => None,
@@ -87,7 +89,8 @@ async fn random_data(
         if extent.kind != ExtentKind::Data || !extent.changed {
             continue;
         }
-        // Reservoir sampling: an extent takes each sample with its share of the data so far.
+        // Reservoir sampling: each sample moves into this extent with a probability of the extent's
+        // length divided by all data so far.
         data_bytes += extent.len;
         offsets.resize(SAMPLES, 0);
         for offset in &mut offsets {

@@ -24,8 +24,8 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use tokio::sync::Semaphore;
 
-/// Bytes of blocks in flight. A chunk's copyset writes one batch at a time, so it takes several
-/// chunks to keep a disk busy.
+/// The most bytes of backup blocks that are restored concurrently. A chunk's copyset writes one
+/// batch at a time, so it takes several chunks to keep a disk busy.
 const WINDOW_BYTES: u32 = 4 * CHUNK_BYTES;
 /// Writes in flight for the scattered pages of one block.
 const WRITES_PER_BLOCK: usize = 8;
@@ -61,7 +61,8 @@ pub(super) struct Copier<'a, D> {
     repo: &'a Repository,
     index: &'a Index,
     throttle: &'a Throttle,
-    /// A backup of what the device held before the restore began. Equal blocks need no read.
+    /// A backup of what the device held before the restore began. A block that is equal in both
+    /// backups is already on the device, so it need not be read.
     pub(super) parent: Option<&'a Index>,
     /// The volume to be replaced. Blocks that it has intact are copied from it instead of fetched.
     pub(super) former: Option<D>,

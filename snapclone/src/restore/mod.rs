@@ -126,13 +126,14 @@ pub enum RestoreMode<'a> {
 /// Hooks through which the caller of a restore finds its staging volume again after a crash. A
 /// driver gives the volume's name a tag, records the volume's id in a note, or both.
 pub trait RestoreDriver: Debug + Sync {
-    /// Hexadecimal digits that end the staging volume's name. A tag must identify one backup.
+    /// The hexadecimal suffix for the staging volume's name, by which a later attempt finds the
+    /// volume. The same suffix must never be used for two different backups.
     fn tag(&self) -> Option<String> {
         None
     }
 
-    /// Whether to reuse a volume with the staging name as that of an earlier attempt, although no
-    /// note records it.
+    /// Whether to reuse `volume`, which has the staging name but was never passed to
+    /// [`Self::note`]. An earlier attempt may have left it behind.
     fn adopts(&self, volume: &m::Volume) -> bool {
         self.tag().is_some() && !(volume.attached && volume.owner.is_some())
     }
@@ -142,7 +143,7 @@ pub trait RestoreDriver: Debug + Sync {
         Box::pin(async { Ok(()) })
     }
 
-    /// The id in the last note.
+    /// The id of the staging volume that was last passed to [`Self::note`], if any.
     fn noted(&self) -> Option<u64> {
         None
     }
@@ -173,7 +174,7 @@ pub struct Restored {
     pub warning: Option<String>,
 }
 
-/// A restore that lacks only its commit.
+/// A restore whose staging volume is ready, but has not yet become the target volume.
 #[derive(Debug)]
 pub struct Staged {
     /// The staging volume.
@@ -486,8 +487,9 @@ impl Restore<'_> {
             let _ = volume.detach().await;
             return Err(error.into());
         }
-        // A salvage during the copy may have lost pages. A salvage also ends the attach, so this
-        // call then fails.
+        // If a copyset was salvaged (recovered after losing replicas) during the copy, written
+        // pages may be lost. A salvage also ends our attach, so this call then fails, and the
+        // incomplete volume is never marked as filled.
         let marked = across_outage(|| volume.mark_filled()).await;
         marked.context(format!("complete {}", staging.path))?;
         let detached = across_outage(|| async { volume.detach().await.map_err(|e| e.0) }).await;
@@ -509,7 +511,8 @@ impl Restore<'_> {
             )),
             pinned => pinned.map(|()| None)?,
         };
-        // A concurrent removal may have looked for dependent volumes before ours existed.
+        // Check that the backup still exists, because a concurrent removal may have looked for
+        // dependent volumes just before ours was created.
         self.repo.refuse_removed(id).await?;
         Ok(warning)
     }

@@ -1,9 +1,9 @@
 //! The staging volume holds a restore's data until all of it is there.
 //!
-//! A new volume keeps the id of its staging volume. Each step therefore checks that id, but then
-//! addresses the volume by its temporary name: using the id, a stalled process could later take the
-//! finished volume from its guest. In a restore in place the staging id ceases to exist at the
-//! commit, so steps can use it.
+//! When the restore of a new volume commits, the staging volume is renamed and keeps its id. Each
+//! step therefore checks the id, but addresses the volume by its temporary name. If it used the id,
+//! a stalled process could later take the finished volume away from its guest. In a restore in
+//! place, the staging volume's id disappears at the commit, so using the id is safe.
 
 use super::{CallContext, RestoreDriver, RestoreError, RestoreTarget, Result};
 use ogee_client::{MdsCallError, MdsClient};
@@ -55,13 +55,15 @@ impl Staging<'_> {
         Err(RestoreError::StagingGone { path: volume.path.clone() })
     }
 
-    /// Deletes the result of [`Self::find`]. An interrupted copy may still have it attached.
+    /// Deletes the staging volume that [`Self::find`] returned, even if an interrupted copy still
+    /// has it attached.
     pub(crate) async fn delete(self, volume: &m::Volume) -> Result<()> {
         self.driver.check().await?;
         let path = self.selector(volume);
         let request = m::DeleteVolumeRequest { path: path.clone() };
         let deleted = match self.mds.take_and_delete_volume(request).await {
-            // An operator may not delete permanently.
+            // The operator role may not delete volumes permanently, so move the volume to the trash
+            // instead.
             Err(e) if e.kind == MdsErrorKind::Denied => {
                 self.mds.trash_volume(m::TrashVolumeRequest { path, take: true }).await
             }

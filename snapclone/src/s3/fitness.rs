@@ -53,7 +53,8 @@ impl S3Backend {
             }
             Ok(Some(_)) => Err(self.unfit(IGNORES)),
             Err(e) if matches!(e.kind, RepoErrorKind::Failure | RepoErrorKind::Unusable) => {
-                // Does the server reject the header, or every put?
+                // Find out whether the server rejects only conditional puts, or every put. In the
+                // second case, report the error of the plain put.
                 self.put_probe(Put::Replace).await?;
                 Err(self.unfit(REFUSES).because(e))
             }
@@ -77,7 +78,8 @@ impl S3Backend {
         RepoError::new(RepoErrorKind::NoCreateIfAbsent, "use", self.url(), why)
     }
 
-    /// Whether the put that stored this version has won.
+    /// Whether our put stored the first version of `key`, and so has won against concurrent
+    /// creates.
     pub(super) async fn is_first_version(&self, key: &str, stored: Stored) -> Result<bool> {
         if stored.version.is_none() {
             return Err(self.unfit("the bucket's versioning was suspended; turn it on again"));
@@ -88,7 +90,8 @@ impl S3Backend {
         Ok(created_version(&history[own..]) == Some(&history[own]))
     }
 
-    /// The version of a labelled object that has won.
+    /// Returns the version that counts for an object on a server that stores every conditional put:
+    /// the first one since the last delete marker.
     pub(super) async fn first_version(&self, key: &str) -> Result<ObjectVersion> {
         let history = self.history(key).await?;
         created_version(&history).cloned().ok_or_else(|| RepoError::not_found(key))

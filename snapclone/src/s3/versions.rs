@@ -51,7 +51,8 @@ struct SplitHistory {
 
 impl SplitHistory {
     fn add(&mut self, version: ObjectVersion, is_latest: Option<bool>) {
-        // MinIO starts the key again if the version at which a page starts was deleted.
+        // Skip duplicates. MinIO lists a key's versions again from the start if the version at
+        // which a page begins has been deleted.
         if !self.ids.insert(version.id.clone()) {
             return;
         }
@@ -158,7 +159,8 @@ impl S3Backend {
         let listing = VersionListing {
             prefix: prefix.to_owned(),
             next: Some(PageStart { key: start_after.map(|key| self.name(key)), version: None }),
-            // Room for an overwrite and a delete marker of each.
+            // Allow three entries for each wanted key: its original version, one overwrite and one
+            // delete marker.
             page_keys: (3 * wanted.min(PAGE_KEYS) + 1).min(PAGE_KEYS),
             pending: BTreeMap::new(),
         };
@@ -170,7 +172,7 @@ impl S3Backend {
             }
             Ok(listing.pending.pop_first().map(|(_, history)| (history.merge(), listing)))
         });
-        // radosgw includes the key after which it should start.
+        // Filter out `start_after` itself, which radosgw includes in the listing.
         let start_after = start_after.unwrap_or_default().to_owned();
         histories
             .try_filter(move |history| std::future::ready(history[0].key > start_after))
@@ -311,7 +313,7 @@ impl S3Backend {
             LockMode::Governance => ObjectLockRetentionMode::Governance,
             LockMode::Compliance => ObjectLockRetentionMode::Compliance,
         };
-        // Some servers drop fractions of a second.
+        // Round up, because some servers drop fractions of a second, which would shorten the lock.
         let until = DateTime::from_secs(lock.until_unix_ms.div_ceil(1000).cast_signed());
         let retention = ObjectLockRetention::builder().mode(mode).retain_until_date(until).build();
         let attempt = || async {
@@ -324,7 +326,8 @@ impl S3Backend {
             Err(e) if matches!(e.kind, RepoErrorKind::Denied | RepoErrorKind::Failure) => e,
             done => return done,
         };
-        // Another process may just have set a longer one.
+        // The server refuses to shorten a lock, and another process may just have set a longer one.
+        // That counts as success.
         match self.lock_of(version).await {
             Ok(Some(set)) if set.until_unix_ms >= lock.until_unix_ms => Ok(()),
             _ => Err(error),

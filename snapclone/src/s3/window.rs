@@ -30,8 +30,9 @@ const MEASURE_EVERY: u32 = 32;
 const GROWTH_MAX: u64 = 8;
 /// A smaller transfer counts as this many bytes, because it takes a connection too.
 const TRANSFER_BYTES_MIN: u64 = 16 << 10;
-/// Once more transfers run than one task starts, a block of unknown size counts as at least this
-/// large, because large blocks may follow a series of small ones.
+/// While at least [`BACKUP_BLOCKS_PARALLEL`] transfers are running, a block of unknown size is
+/// assumed to have at least this many bytes. The recent average alone could admit too many, because
+/// large blocks may follow a series of small ones.
 const GUESS_BYTES_MIN: u64 = 512 << 10;
 /// When admitting background work, count a guest's transfer as this many times its size.
 const GUEST_WEIGHT: u64 = 4;
@@ -71,7 +72,7 @@ struct Delivery {
 
 #[derive(Debug, Default)]
 struct WindowState {
-    /// Numbers both transfers and turns.
+    /// The source of both transfer ids and the sequence numbers that order the tasks round-robin.
     counter: u64,
     waiting: BTreeMap<u64, Waiting>,
     running: BTreeMap<u64, Running>,
@@ -81,7 +82,8 @@ struct WindowState {
     delivered_shares: Duration,
     shared_until: Option<Instant>,
     limit_bytes: u64,
-    /// How long an uncrowded transfer took, and when.
+    /// The duration of the last measured transfer that ran with at most [`TRANSFERS_MIN`] in
+    /// flight, and when it was measured.
     uncrowded: Duration,
     measured: Option<Instant>,
 }
@@ -170,7 +172,8 @@ impl WindowState {
         let limit = self.delivered_bytes * percent / 100;
         let is_quick = now - began < HORIZON_MIN;
         self.limit_bytes = if is_quick { limit.max(self.limit_bytes) } else { limit };
-        // Drain the window to measure again, unless the result could not matter.
+        // If the measurement of an uncrowded transfer is old, shrink the window to its minimum to
+        // take a new one. Skip that if a new measurement could not change anything.
         let is_old = self.measured.is_none_or(|at| now - at > horizon * MEASURE_EVERY);
         let holds_back = !is_quick && !self.waiting.is_empty();
         if is_old && (holds_back || horizon > HORIZON_MIN) {
@@ -184,7 +187,8 @@ impl WindowState {
 pub(super) struct TransferWindow(Mutex<WindowState>);
 
 impl TransferWindow {
-    /// Locks the state, and shares out the time since the last call.
+    /// Locks the state, and divides the time since the last call equally among the running
+    /// transfers.
     fn state(&self) -> MutexGuard<'_, WindowState> {
         let mut state = self.0.lock();
         let now = clock::now();
@@ -244,8 +248,9 @@ impl Slot<'_> {
         }
     }
 
-    /// Also fails the waiting transfers, if nothing was delivered in the second half of the `tried`
-    /// time. Otherwise they would time out two at a time against a server that is gone.
+    /// Reports that this transfer has failed after retrying for `tried`. If no other transfer
+    /// completed in the second half of that time, the server is presumed down and all waiting
+    /// transfers fail too. Otherwise they would time out two at a time.
     pub(super) fn give_up(&self, tried: Duration, why: &'static str) {
         let mut state = self.window.state();
         if state.delivered.back().is_none_or(|last| last.ended.elapsed() > tried / 2) {

@@ -117,8 +117,9 @@ impl<'a> BackupJob<'a> {
     }
 
     /// Undoes partial work, or returns the result if a cancellation came too late. A failed task
-    /// leaves its backups and blocks for the next one to build on. It stays failed even if all
-    /// indexes exist: the flush of the last, or the retention, may be what failed.
+    /// leaves its backups and blocks for the next one to build on. It stays failed even if all its
+    /// backups exist, because the error may have come from flushing the last index or from applying
+    /// retention.
     pub(super) async fn undo(self, is_cancelled: bool) -> Result<Option<Value>> {
         self.delete_temporary().await?;
         if !is_cancelled || !self.has_begun() {
@@ -165,7 +166,7 @@ impl<'a> BackupJob<'a> {
         !note.made.is_empty() || !note.runs.is_empty()
     }
 
-    /// The policy, if it keeps the task's snapshots.
+    /// The task's policy, if that policy keeps snapshots instead of making backups.
     fn keeping_policy(&self) -> Option<&TaskPolicy> {
         self.policy.filter(|policy| policy.keep_snapshots.is_some())
     }
@@ -184,7 +185,7 @@ impl<'a> BackupJob<'a> {
         let job = self.job;
         let sources = (0..self.volumes.len()).map(|i| job.source(i)).collect::<Result<Vec<_>>>()?;
         let name = match self.named {
-            // Another snapshot may have the name by now.
+            // Use the snapshot's id, because its name may belong to another snapshot by now.
             Some(_) if job.source_snapshot != 0 => id_text(job.source_snapshot),
             Some(name) => name.to_owned(),
             None => self.snapshot_name(),
@@ -378,7 +379,8 @@ impl<'a> BackupJob<'a> {
     }
 }
 
-/// Applies reduced retention rules to a policy's snapshots of all volumes that it covers.
+/// Deletes the snapshots that a policy no longer keeps after its retention rules were reduced, for
+/// all volumes that it covers.
 pub(super) async fn prune_snapshots(
     job: &Job<'_>,
     policy: u64,
@@ -410,8 +412,8 @@ async fn list_snapshots(job: &Job<'_>, volume: u64, path: &str) -> Result<Vec<m:
     Ok(list.map(|list| list.snapshots).unwrap_or_default())
 }
 
-/// Deletes the policy's snapshots that `new` has displaced, and returns their number. Their clones
-/// keep their data.
+/// Deletes the policy's snapshots that have expired now that `new` exists, and returns their
+/// number. Their clones keep their data.
 async fn thin_snapshots(
     job: &Job<'_>,
     all: &[m::Snapshot],
@@ -460,11 +462,13 @@ async fn end_runs(repo: &Repository, runs: &[BackupKey]) -> Result<Option<Index>
     Ok(found)
 }
 
-/// Notes the run in the MDS, and checks the lease before the run publishes.
+/// Hooks that record a backup run in the task's note at the MDS, and check that this instance still
+/// owns the task before the run publishes.
 struct LeaseGuard<'a> {
     lease: &'a Lease,
     repo: &'a Repository,
-    /// The backup's outcome, if the guard withdrew the run.
+    /// If these hooks stopped the run: the error, or the backup that an earlier run had already
+    /// published.
     verdict: Mutex<Option<Result<Index>>>,
 }
 
@@ -494,8 +498,8 @@ impl RunGuard for LeaseGuard<'_> {
             // These runs belong to a volume that failed. Its next backup will adopt their blocks.
             noted.len()
         } else {
-            // Every outage adds a run, so bound the note. A buried run can never publish, and need
-            // not be recorded.
+            // Each retry after an outage adds a run to the task's note, whose size is limited. So
+            // stop the oldest runs from publishing, after which they need not be recorded.
             self.bury_older(NOTED_RUNS_MAX - 1).await?
         };
         let step = self.lease.write_down(|note| {

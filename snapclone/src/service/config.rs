@@ -148,7 +148,7 @@ pub enum ConfigProblem {
         "curve.listen = {0}: others can connect, and Curve's clients send no tokens; listen on a loopback address or unix:/path, or set curve.trust_network = true"
     )]
     CurveOpen(ListenAddr),
-    /// Peers could not find the port.
+    /// `mirror_listen` has port 0, so peers could not know where to connect.
     #[error("mirror_listen: expected a port other than 0")]
     MirrorPort,
     /// TLS is configured for a UNIX socket.

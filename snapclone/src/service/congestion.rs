@@ -34,7 +34,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug, Default)]
 struct LatencyStats {
     mean: Option<Duration>,
-    /// The minimum of the current period, which began at `since`, and of the previous one.
+    /// The lowest latency in the current period, which began at `since`, and that in the previous
+    /// period.
     quickest: [Option<Duration>; 2],
     since: Option<Instant>,
 }
@@ -60,7 +61,7 @@ struct WindowState {
     /// Blocks allowed in flight.
     window: f64,
     in_flight: u32,
-    /// By size, rounded up to a power of two.
+    /// The latency statistics for each request size, rounded up to a power of two.
     latencies: HashMap<usize, LatencyStats>,
     halved: Option<Instant>,
 }

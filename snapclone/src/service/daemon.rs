@@ -60,10 +60,11 @@ const SERVICE_TASK_RETRY_PAUSE: Duration = Duration::from_secs(3);
 
 /// A task that has made no progress for this long is stuck.
 const TASK_STUCK_AFTER: Duration = Duration::from_mins(15);
-/// The limit for tasks that scan a whole repository, and do not report progress.
+/// Like [`TASK_STUCK_AFTER`], for tasks such as garbage collection that scan a whole repository
+/// without reporting progress.
 const UNCOUNTED_TASK_TIME_MAX: Duration = Duration::from_hours(12);
 
-/// An IO timeout is a transient failure, which the task retries.
+/// The timeout of a volume IO. The task treats it as a transient failure, and retries.
 const IO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The service cannot start.
@@ -177,7 +178,8 @@ struct Daemon {
     /// The backend of each repository, with the location that it was built from. Tasks share its
     /// connections and credentials.
     backends: Mutex<HashMap<String, (RepoLocation, Backend)>>,
-    /// By repository: a permit for each task that may still wait for it.
+    /// For each repository, a semaphore that limits how many tasks may wait for it while it is
+    /// down.
     waiting_rooms: Mutex<HashMap<String, Arc<Semaphore>>>,
     slots: Slots,
     hydrations: hydrate::Hydrations,
@@ -241,7 +243,8 @@ impl Daemon {
             let before = tasks.len();
             for slot in free {
                 let found = tokio::select! {
-                    // If this interrupts a take, the task is free again when its lease expires.
+                    // If the shutdown interrupts a request for a task, the MDS may have assigned
+                    // one to us. Another instance gets it when the lease expires.
                     () = &mut shutdown => break 'serving,
                     found = self.take(running.keys().copied().collect(), &slot) => found,
                 };
@@ -424,7 +427,8 @@ pub(super) struct Job<'a> {
     pub(super) sources: &'a [u64],
     /// The id of the snapshot that the work names, or 0.
     pub(super) source_snapshot: u64,
-    /// Counts against the configured number of tasks.
+    /// The task's slot, which counts against the configured number of concurrent tasks. `None`
+    /// while the task is only waiting or is stuck.
     slot: Mutex<Option<Slot>>,
 }
 

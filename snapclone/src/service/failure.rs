@@ -123,7 +123,7 @@ impl From<TransferError> for TaskFailure {
             TransferError::Volume(error) => {
                 Self::of(error.kind == IoErrorKind::TimedOut, chain(&error))
             }
-            // The guard withdraws a run when its owner has lost the task.
+            // A backup run is withdrawn when this instance has lost the task to another.
             TransferError::Withdrawn => Self::Lost,
         }
     }

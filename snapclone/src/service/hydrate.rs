@@ -50,7 +50,8 @@ use tokio::sync::Semaphore;
 /// An instance takes no more hydrate tasks while it has this many. Most only wait for replicas.
 const TASKS_MAX: usize = 128;
 
-/// The next block of a pass. Its lock is held during the work on one chunk.
+/// The next block of a pass. Tasks that fill the same layer share it, and hold its lock while they
+/// work on one chunk.
 type PassCursor = tokio::sync::Mutex<u64>;
 
 /// What the hydrate tasks of an instance share.
@@ -58,7 +59,9 @@ type PassCursor = tokio::sync::Mutex<u64>;
 pub(super) struct Hydrations {
     repositories: Repositories,
     parents: Arc<ParentCache>,
-    /// By layer and count of salvages. The clones of a lazy template make one pass together.
+    /// The passes in progress, by layer and by the MDS's salvage counter. The tasks of all clones
+    /// of a lazily restored template share one pass over the template, and a salvage starts a new
+    /// pass.
     passes: Mutex<HashMap<(LayerId, u64), Weak<PassCursor>>>,
     tasks: Semaphore,
     pub(super) pins: PinReleaser,
@@ -154,8 +157,8 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
         match passed {
             Ok(()) => {
                 failpoint::hit("hydrate-pass");
-                // Release the slot, because completion waits for seconds, which is longer than the
-                // copy of a small clone takes.
+                // Release the slot so that other tasks can run. Completing the layer only waits,
+                // for several seconds, which is longer than it takes to copy a small clone.
                 if is_own {
                     job.release_slot();
                 }
@@ -170,7 +173,8 @@ pub(super) async fn make(job: &Job<'_>, task: &HydrateTask) -> Result<Value> {
     Ok(json!({"volume": task.volume, "layer": task.layer, "read_bytes": read_bytes.into_inner()}))
 }
 
-/// A value that each salvage changes.
+/// Fetches a counter that changes whenever a salvage begins or ends. A salvage may lose pages, so a
+/// pass over a layer is valid only if the counter has stayed the same.
 pub(super) async fn salvages(job: &Job<'_>) -> Result<u64> {
     let request = m::ListBackupParentsRequest { after: u64::MAX, limit: 1 };
     let list = job.cluster.mds().list_backup_parents(request).await;
@@ -194,7 +198,8 @@ async fn complete(job: &Job<'_>, task: &HydrateTask, layer: &BackupLayer) -> Res
                 break;
             }
             Err(e) if e.kind == ogee_proto::MdsErrorKind::InUse => {
-                // A replica may stay down for days, and backups must run meanwhile.
+                // Give up the task's slot while waiting, because a replica may stay down for days
+                // and backups must run meanwhile.
                 job.release_slot();
                 if !std::mem::replace(&mut has_waited, true) {
                     tracing::info!(target: "controlpath", volume, "a lazy restore waits for a replica");
@@ -278,7 +283,7 @@ impl From<TaskFailure> for PassError {
 }
 
 impl<'a> Hydrator<'a> {
-    /// Opens the layer's backup, and proves its Merkle root.
+    /// Opens the layer's backup, and verifies its Merkle root.
     async fn new(
         job: &'a Job<'a>,
         task: &HydrateTask,
@@ -307,8 +312,9 @@ impl<'a> Hydrator<'a> {
         let mut done_bytes = 0;
         while done_bytes < backup.size_bytes {
             let mut next = cursor.lock().await;
-            // Skip the boot profile for a clone. Pages that equal its parent's stay missing, so the
-            // pass would fetch these blocks a second time.
+            // Fetch the blocks that a boot needs first, but not for a clone. A clone does not store
+            // pages that equal its parent's, so the main pass would find them missing and fetch the
+            // same blocks again.
             if *next == 0 && !self.layer.has_parent() {
                 self.fill_profile().await;
             }
@@ -326,7 +332,8 @@ impl<'a> Hydrator<'a> {
         Ok(())
     }
 
-    /// Copies up the blocks of the boot profile, present or not. The pass covers any that fail.
+    /// Copies the blocks that the boot profile lists into the layer, without checking whether it
+    /// already has them. Errors are ignored, because the main pass covers every block.
     async fn fill_profile(&self) {
         let backup = self.layer.backup();
         let mut blocks = self.source.profile().await.unwrap_or_else(|e| {
@@ -342,7 +349,8 @@ impl<'a> Hydrator<'a> {
         }
     }
 
-    /// Retries transient failures. Losing the lease cancels the loop.
+    /// Calls [`Self::neighbours`], and retries transient failures for as long as this instance owns
+    /// the task.
     async fn neighbours_at_last(&self, block: u64) -> Result<(), PassError> {
         loop {
             match self.neighbours(block).await {

@@ -25,12 +25,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// An owner that cannot reach the MDS for this long stops, because another may do the same work.
+/// An instance stops working on a task after it has been unable to renew the lease for this long,
+/// because another instance has probably taken over.
 const SERVICE_TASK_GIVE_UP: Duration = Duration::from_secs(60);
 /// The most renewals of one lease that may be in flight.
 const RENEWALS_MAX: usize = 8;
 
-/// The owner's view of its lease. It only moves to later variants.
+/// The owner's view of its lease. The state only ever advances, in the order of these variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum LeaseState {
     /// The owner should work on the task.
@@ -87,7 +88,8 @@ impl Lease {
         self.holder.id
     }
 
-    /// How many times the task has been taken.
+    /// The fencing token of this lease, which is the number of times that an instance has taken the
+    /// task.
     pub(super) fn fence(&self) -> u64 {
         self.holder.fence
     }

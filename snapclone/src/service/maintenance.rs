@@ -30,7 +30,8 @@ use std::time::Duration;
 
 /// Length of a task's idempotency key in the MDS.
 const KEY_BYTES: usize = 16;
-/// See [`release_pins_if_cheap`].
+/// Pins are released right after a hydration only if at most this many layers still depend on
+/// backups. See [`release_pins_if_cheap`].
 const FEW_LAZY_LAYERS: u32 = 32;
 const DAY_MS: u64 = 86_400_000;
 
@@ -52,8 +53,9 @@ fn noted_backup(job: &Job<'_>) -> Option<BackupId> {
     job.lease.noted().backup?.parse().ok()
 }
 
-/// Releases pins after a hydration. This must list all lazy layers, so while there are many, it is
-/// left to the last hydrations or to the next gc task.
+/// Releases the pins on backups that are no longer needed after a lazy restore has finished. That
+/// requires listing all layers that still depend on a backup, so while there are many, it is left
+/// to the last of those restores or to the next garbage collection.
 pub(super) async fn release_pins_if_cheap(job: &Job<'_>) {
     let request = ListBackupParentsRequest { after: 0, limit: FEW_LAZY_LAYERS };
     if job.cluster.mds().list_backup_parents(request).await.is_ok_and(|list| !list.more) {
@@ -73,7 +75,9 @@ async fn release_pins(job: &Job<'_>) {
     }
 }
 
-/// Opens the repository even after an attack, if the keys may read old versions.
+/// Opens the repository through the original version of its description, which works even if an
+/// attacker has overwritten it. Falls back to an ordinary open if the credentials may not read old
+/// versions.
 async fn open(job: &Job<'_>) -> Result<Repository> {
     match job.location_of(job.repository)?.open_for_maintenance().await {
         Err(e) if e.kind == RepoErrorKind::Denied => job.open().await,
@@ -128,7 +132,7 @@ async fn remove_expired(
     };
     match removed {
         Ok(_) => Ok(true),
-        // An operator or another pass has removed it.
+        // The backup is already gone: an operator or another retention pass has removed it.
         Err(e) if e.kind == RepoErrorKind::NotFound => Ok(true),
         Err(e) if e.kind == RepoErrorKind::Denied => Ok(false),
         Err(e) => Err(e.into()),
@@ -154,7 +158,7 @@ pub(super) async fn remove(job: &Job<'_>, task: &RemoveTask) -> Result<Value> {
     match repo.remove(id).await {
         Ok(Some(key)) => repo.report_loss(&key, mds, job.repository).await,
         Ok(None) => repo.report_unreadable(id, mds, job.repository).await,
-        // An earlier owner removed it.
+        // An instance that had this task before us has already removed the backup.
         Err(e) if known.is_some() && e.kind == RepoErrorKind::NotFound => {}
         Err(e) => return Err(e.into()),
     }
@@ -188,7 +192,7 @@ pub(super) async fn check(job: &Job<'_>, task: &VerifyTask) -> Result<Value> {
 pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Value> {
     job.lease.check().await?;
     let repo = match job.location_of(job.repository)?.create(block_bytes).await {
-        // An earlier owner of the task may have made it.
+        // This task was taken before, so an earlier attempt may have created the repository.
         Err(e) if e.kind == RepoErrorKind::RepositoryExists && job.lease.fence() > 1 => {
             job.open().await?
         }

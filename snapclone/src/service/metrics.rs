@@ -18,10 +18,10 @@ use std::sync::Arc;
 pub struct ServiceMetrics {
     running: Mutex<BTreeMap<&'static str, u64>>,
     ended: Mutex<BTreeMap<(&'static str, &'static str), u64>>,
-    /// By route and status.
+    /// The number of API responses, by route and HTTP status.
     requests: Mutex<BTreeMap<[String; 2], u64>>,
     usable: Mutex<BTreeMap<String, bool>>,
-    /// By repository.
+    /// The backups that are known to be damaged, by repository.
     pub(super) damaged: Mutex<BTreeMap<String, Vec<DamagedBackup>>>,
     pub(super) jobs: Jobs,
 }

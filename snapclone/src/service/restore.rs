@@ -122,8 +122,9 @@ impl RestoreDriver for Lease {
         Some(self.task().to_string())
     }
 
-    /// Whether an existing staging volume may be reused. An earlier owner that died before noting
-    /// its volume has left one that nobody has attached.
+    /// Whether to reuse a staging volume that the task's note does not record. An earlier attempt
+    /// that died right after creating the volume leaves one that was never attached. Any other
+    /// volume may hold somebody's data.
     fn adopts(&self, volume: &m::Volume) -> bool {
         Lease::noted(self).staging.is_none() && volume.attach_epoch == 0 && volume.owner.is_none()
     }
@@ -159,8 +160,8 @@ impl From<RestoreError> for TaskFailure {
         match error {
             RestoreError::Transfer(error) => error.into(),
             RestoreError::Open(error) => Self::open("open the volume", error),
-            // A salvage fences the restore. Retry, because the next attempt compares everything
-            // again.
+            // The restore's attach was ended, which happens when a copyset is salvaged and may have
+            // lost writes. Retry, because the next attempt compares all blocks again.
             RestoreError::Call { error, .. } if error.kind == MdsErrorKind::Fenced => {
                 Self::Passing(error.message)
             }

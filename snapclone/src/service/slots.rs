@@ -7,7 +7,8 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 const SNAPSHOT_SLOTS: usize = 4;
-/// The MDS does not give these last free slots to a tenant that already has one.
+/// The number of last free slots that are kept for fairness: the MDS does not fill them with the
+/// tasks of a tenant that already occupies a slot of this instance.
 const RESERVED_SLOTS: usize = 2;
 
 /// What a slot is for.
@@ -16,13 +17,14 @@ pub(super) enum SlotKind {
     /// Any task but a restore.
     Ordinary,
     Restore,
-    /// A task without a repository, while no ordinary slot is free.
+    /// An extra slot for a task that needs no repository, such as taking snapshots. It is used only
+    /// while all ordinary slots are busy.
     Snapshot,
 }
 
 #[derive(Debug)]
 pub(super) struct Slots {
-    /// By [`SlotKind`].
+    /// The free slots of each kind, indexed by [`SlotKind`].
     permits: [Arc<Semaphore>; 3],
 }
 
@@ -34,11 +36,11 @@ pub(super) struct Slot {
 
 impl Slot {
     pub(super) fn suits(&self, task: TaskKind) -> bool {
-        // Moves have a worker of their own.
+        // Pool moves never use these slots, because a separate worker runs them.
         task != TaskKind::Move && (self.kind == SlotKind::Restore) == (task == TaskKind::Restore)
     }
 
-    /// Whether it is among the last free ones of its kind.
+    /// Whether this is one of the last [`RESERVED_SLOTS`] free slots of its kind.
     pub(super) fn is_reserved(&self) -> bool {
         self.permit.semaphore().available_permits() < RESERVED_SLOTS
     }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// A run without a heartbeat for an hour is dead. Live runs send one every 30 s.
 pub const ABANDON_AFTER_SECONDS: u64 = 3600;
 
-/// Runs in one note.
+/// The most backup runs that a task's note records.
 pub(super) const NOTED_RUNS_MAX: usize = 16;
 
 /// A task that this build does not understand.
@@ -32,7 +32,8 @@ pub(super) struct TaskNote {
     /// Runs that were opened for the backup, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) runs: Vec<BackupKey>,
-    /// For a group: the backups so far, in order. `runs` belongs to one later volume.
+    /// For a backup of several volumes: the backups that are finished, in order. `runs` then refers
+    /// to the volume in progress.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) made: Vec<BackupId>,
     /// For a restore: the volume that it fills.

@@ -58,8 +58,8 @@ impl RestoreDriver for Driver<'_> {
 impl<'a> Builder<'a> {
     pub(super) fn new(site: &'a SiteRestore<'a>, plan: &SitePlan) -> Self {
         let mut snapshots = plan.snapshots.clone();
-        // Forget the snapshots that the plan builds. Each counts as restored only once it has been
-        // found in the right template.
+        // Do not yet count the snapshots that this plan builds as restored, even if an earlier
+        // attempt left them. Each counts only once it has been found on the right volume.
         for planned in plan.work.values().flat_map(|work| &work.snapshots) {
             snapshots.remove(&planned.backup.id);
         }
@@ -166,8 +166,8 @@ impl<'a> Builder<'a> {
             let snapshots = self.snapshots.lock();
             snapshots.get(&other.backup.id).is_some_and(|known| known.layer == template.layer)
         };
-        // Nothing writes to the head once it has a snapshot, so the head still has that snapshot's
-        // content, which is the wanted one.
+        // If the template's head already equals an earlier snapshot with the same Merkle root as
+        // `backup`, there is nothing to copy. Nothing writes to the head after that snapshot.
         if earlier.iter().any(|other| other.backup.root == backup.root && is_head(other)) {
             self.site.progress.advance(backup.size_bytes);
             return Ok(template);
@@ -220,7 +220,8 @@ impl<'a> Builder<'a> {
         Ok(volume)
     }
 
-    /// Fails if another process has put something else under the staging name.
+    /// Renames a staging volume to `new_path`. Fails if another process has put a different volume
+    /// under the staging name.
     pub(super) async fn rename(&self, staged: &m::Volume, new_path: &str) -> Result<m::Volume> {
         let path = staged.path.clone();
         if stat(self.mds(), &path).await?.is_none_or(|found| found.layer != staged.layer) {

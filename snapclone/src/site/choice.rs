@@ -177,9 +177,10 @@ impl Choice {
         self.notes.extend(split.into_iter().map(|vm| SiteNote::SplitVm { vm }));
     }
 
-    /// Renames volumes whose paths collide. A path goes to a folder of that name, or else to the
-    /// volume that had it last. The other volume was renamed or deleted, but the repository does
-    /// not show which.
+    /// Renames volumes whose paths collide. If a folder needs the path, the folder gets it;
+    /// otherwise the volume that had it last does. The other volumes get their disk id as a suffix.
+    /// They are still restored, because the repository does not show whether they were renamed or
+    /// deleted.
     fn make_names_unique(&mut self) {
         let folders = self.volumes.values().flat_map(|volume| folders_of(&volume.path));
         let mut taken: BTreeSet<String> = folders.map(str::to_owned).collect();
@@ -195,13 +196,13 @@ impl Choice {
     }
 }
 
-/// `a` and `a/b` for `a/b/c`.
+/// The folders above a path: for `a/b/c`, these are `a` and `a/b`.
 pub(super) fn folders_of(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/').map(|(slash, _)| &path[..slash])
 }
 
-/// Decides about one volume, without regard to its group. Its name comes from the site record or
-/// its backup, whichever is newer.
+/// Decides whether one volume is restored and from which backup, without regard to the volumes that
+/// were backed up with it. Its name comes from the site record or its backup, whichever is newer.
 async fn fate(survey: &Survey, id: u64) -> Result<Fate> {
     let recorded = survey.recorded.get(&id).filter(|volume| !volume.settings.is_deleted);
     let recorded_unix_ms = survey.record.taken_unix_ms;

@@ -52,8 +52,8 @@ pub struct SiteOutline {
     pub volumes: Vec<PlannedVolume>,
     /// Volumes that are in the cluster already.
     pub present: usize,
-    /// Volumes that an earlier attempt has begun to restore. [`PoolDemand`] leaves out the backups
-    /// that it was copying.
+    /// The number of volumes that an earlier attempt has partly restored. [`PoolDemand`] does not
+    /// count the backups that it had started to copy.
     pub begun: usize,
     /// Volumes that were not deleted, but cannot be restored. Each has a note.
     pub missing: usize,
@@ -66,7 +66,7 @@ pub struct SiteOutline {
     pub tenants: usize,
     /// The site's policies.
     pub policies: usize,
-    /// By the pool's name.
+    /// The space that the restore needs and the space that is available, by pool name.
     pub pools: BTreeMap<String, PoolDemand>,
     /// Warnings for the user, the most serious first.
     pub notes: BTreeSet<SiteNote>,
@@ -91,7 +91,8 @@ pub struct PlannedVolume {
     pub needed_bytes: u64,
 }
 
-/// Bytes of data, before replication.
+/// How much space a site restore needs in one pool, and how much is available, in bytes before
+/// replication.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct PoolDemand {
     /// How much the restore will write. The estimate errs on the high side.
@@ -105,7 +106,7 @@ pub struct PoolDemand {
 pub struct SitePlan {
     /// What the user sees of it.
     pub outline: SiteOutline,
-    /// By the volume's old id.
+    /// The volumes to build, by the ids that they had in the lost cluster.
     pub(super) work: BTreeMap<u64, VolumeWork>,
     /// The old and the new ids of the volumes that have already been restored.
     pub(super) present: BTreeMap<u64, u64>,
@@ -146,9 +147,10 @@ impl VolumeWork {
         self.contents().next().expect("work has a content")
     }
 
-    /// The backup on top of which the content at `position` is restored. That is usually the
-    /// previous one. Every 8th content goes back 8 positions, every 64th goes back 64, and so on,
-    /// because the depth of a layer chain is limited.
+    /// The backup on top of which the content at `position` of [`Self::contents`] is restored, as a
+    /// clone. That is usually the previous content. But each clone adds a layer, and a chain of
+    /// layers has a limited depth, so every 8th content builds on the one 8 positions earlier,
+    /// every 64th on the one 64 positions earlier, and so on.
     pub(super) fn below(&self, position: usize) -> Option<&Index> {
         if position == 0 {
             return self.parent.as_deref();
@@ -265,8 +267,8 @@ impl<'a> Planner<'a> {
     async fn find_work(&mut self) -> Result<()> {
         let mut parents = BTreeMap::<u64, SnapshotBackups>::new();
         // Plan the newest volumes first, so that a parent, which is usually older, is planned after
-        // the clones that need it. The copy of a template that a pool move has made is newer, and
-        // is planned again when a clone needs it.
+        // the clones that need it. A parent that a pool move has copied is newer than its clones,
+        // so it is planned again when a clone turns out to need it.
         let mut unplanned = BTreeSet::from_iter(self.survey.backups.keys().copied());
         while let Some(id) = unplanned.pop_last() {
             let needed = parents.get(&id).cloned().unwrap_or_default();
@@ -379,7 +381,9 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Adds the snapshot that has the same content as the head, and notes the others.
+    /// Handles the volume's snapshots that have no backup of their own. One that has the same
+    /// content as the volume is restored from the volume's backup. For the others, the user gets a
+    /// warning.
     fn add_snapshots_without_backup(&mut self, work: &mut VolumeWork) {
         let Some(head) = &work.head else { return };
         let same = head.settings.unchanged_since.as_ref().map(|same| same.id);
@@ -495,7 +499,8 @@ impl<'a> Planner<'a> {
         let staged = |volume: &m::Volume| tag_of(&volume.path)?.parse::<BackupId>().ok();
         let wanted: BTreeSet<_> =
             work.values().flat_map(VolumeWork::contents).map(|b| b.id).collect();
-        // With another --as-of, the survey may not know the backup of a staging volume.
+        // Also recognise a leftover staging volume by the path that it was meant for. If the
+        // earlier attempt used another `--as-of` time, its backup may be unknown to us.
         let paths: BTreeSet<_> = work.values().map(|work| work.path.as_str()).collect();
         let is_planned = |path| staged_for(path).is_some_and(|path| paths.contains(path));
         let mut begun: BTreeSet<BackupId> = snapshots.keys().copied().collect();
@@ -605,7 +610,7 @@ async fn needed_bytes(
             Some(below) if below.disk != backup.disk => backup.own_bytes,
             Some(below) => changed_bytes(&survey.repo, below, backup, estimate).await?,
         };
-        // An index is untrusted input.
+        // Cap the estimate at the volume's size, because the counts in an index may be forged.
         bytes += more.min(backup.size_bytes);
     }
     Ok(bytes)

@@ -19,7 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Prefix of site records, followed by the cluster and the time, newest first.
 pub(crate) const SITES: &str = "site/";
-/// Bytes of a record before compression. A volume takes a few hundred.
+/// The maximum size of a site record in bytes, before compression. Each volume takes a few hundred
+/// bytes.
 const RECORD_BYTES_MAX: usize = 256 << 20;
 /// The built-in host group, which has all hosts automatically.
 const ALL_HOSTS: &str = "all";
@@ -41,7 +42,7 @@ pub struct SiteRecord {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RecordedVolume {
     pub id: u64,
-    /// `id:N` if it is deleted.
+    /// The volume's path, or `id:N` if the volume is deleted.
     pub path: String,
     pub settings: VolumeSettings,
     /// The snapshot time of its last backup in this repository, if the MDS knew one. This lets a
@@ -60,7 +61,7 @@ pub(crate) struct RecordedPolicy {
 pub(crate) struct SiteEntry {
     pub cluster: u64,
     pub taken_unix_ms: u64,
-    /// By the storage's clock.
+    /// When the record was stored, in milliseconds since 1970 by the storage's clock.
     pub stored_unix_ms: u64,
 }
 
@@ -74,15 +75,16 @@ fn site_key(cluster: u64, taken_unix_ms: u64) -> String {
     format!("{SITES}{cluster:016x}/{}", descending(taken_unix_ms))
 }
 
-/// Returns the cluster and the time.
+/// Parses the key of a site record into the cluster's id and the time at which the record was
+/// taken.
 pub(crate) fn parse_site_key(key: &str) -> Option<(u64, u64)> {
     let (cluster, time) = key.strip_prefix(SITES)?.split_once('/')?;
     Some((parse_run(cluster)?, !parse_run(time)?))
 }
 
 impl SiteRecord {
-    /// Asks the MDS. It refuses a caller that does not see all volumes.
-    /// `repository` is the name or URL by which backups were made.
+    /// Builds a site record from what the MDS lists now. The MDS refuses a caller that may not see
+    /// all volumes. `repository` is the name or URL by which backups were made.
     pub fn take<'a>(
         mds: &'a MdsClient,
         repository: &'a str,
@@ -121,7 +123,8 @@ impl SiteRecord {
         }
     }
 
-    /// Checks and parses the decoded object `key`: an address over the rest, and then JSON.
+    /// Checks and parses the decoded object `key`: a hash of the rest of the content, followed by
+    /// JSON.
     pub(crate) fn parse(codec: &ObjectCodec, key: &str, content: &[u8]) -> Result<Self> {
         let bad = |why| RepoError::corrupt(key, why);
         let (address, json) = content.split_first_chunk().ok_or_else(|| bad("it is truncated"))?;
@@ -170,7 +173,7 @@ impl Repository {
         Ok(entries.collect())
     }
 
-    /// Fails with `NotFound` or `Corrupt`.
+    /// Reads a site record. Fails with `NotFound` if it is gone, or `Corrupt` if it is damaged.
     pub(crate) async fn site_record(&self, entry: &SiteEntry) -> Result<SiteRecord> {
         let key = entry.key();
         let read = || async {

@@ -35,7 +35,7 @@ type Result<T> = std::result::Result<T, RestoreError>;
 /// After this many failures in one pool, the pool itself is the likely cause, so no further volume
 /// is started there.
 const FAILURES_MAX: usize = 16;
-/// Well below what the MDS takes in one call.
+/// How many hosts are sent to the MDS in one call; well below its limit.
 const HOSTS_PER_CALL: usize = 256;
 
 /// Receives the progress of a site restore, measured in volume sizes rather than in stored data.
@@ -301,7 +301,8 @@ struct Pass<'a> {
     failed_in: Mutex<BTreeMap<String, usize>>,
 }
 
-/// A volume that gets a name.
+/// A volume of a consistency group that the restore keeps under its final name, and the backup with
+/// its content.
 struct Member<'a> {
     work: &'a VolumeWork,
     head: &'a Index,

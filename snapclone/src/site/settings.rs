@@ -25,9 +25,11 @@ pub struct VolumeSettings {
     pub(crate) hosts: Vec<String>,
     pub(crate) trash_hours: Option<u32>,
     pub(crate) tenant: Option<TenantSettings>,
-    /// In an index, its own snapshot if that is visible. In a record, the volume's templates.
+    /// In a backup's index, the snapshot that was backed up, unless it is hidden. In a site record,
+    /// the volume's snapshots that may be templates.
     pub(crate) snapshots: Vec<SnapshotSettings>,
-    /// In an index, its own snapshot, even if that is hidden. 0 in a record.
+    /// In a backup's index, the id of the snapshot that was backed up, even if it is hidden. 0 in a
+    /// site record.
     pub(crate) snapshot_id: u64,
     /// In an index, an earlier snapshot that has the same content.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -52,7 +54,8 @@ pub(crate) struct TenantSettings {
     pub quota: m::Quota,
 }
 
-/// A visible snapshot. Its backups have the same `layer` and `seq`, unless it has moved.
+/// A snapshot that users can see. Its backups record the same `layer` and `seq`, unless its volume
+/// has since moved to another pool.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotSettings {
     pub id: u64,
@@ -116,7 +119,8 @@ impl VolumeSettings {
         if is_claim { &[] } else { &self.hosts }
     }
 
-    /// `tenants` are those that the caller may see.
+    /// Collects the settings of `volume`. If its tenant is not among `tenants`, which are those
+    /// that the caller may see, only the tenant's name is recorded.
     pub(super) fn new(
         volume: &m::Volume,
         tenants: &[m::Tenant],

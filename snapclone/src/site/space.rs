@@ -1,4 +1,5 @@
-//! Whether a site fits. All amounts are bytes of guests' data, before replication.
+//! Estimates whether a site restore fits into the target cluster's pools. All amounts are bytes of
+//! guests' data, before replication.
 
 use crate::error::{RepoError, RepoErrorKind, Result};
 use crate::export::first_block;

@@ -29,7 +29,7 @@ pub struct SiteSummary {
     pub cluster: u64,
     /// Volumes with a backup, also deleted ones.
     pub volumes: usize,
-    /// The snapshot of its newest backup, milliseconds since 1970.
+    /// The time of its newest backup's snapshot, in milliseconds since 1970.
     pub newest_unix_ms: u64,
 }
 
@@ -162,7 +162,7 @@ impl Survey {
         Ok(None)
     }
 
-    /// Keeps a backup out of all later plans.
+    /// Records that a backup has turned out to be damaged, so that later plans do not choose it.
     pub(super) fn found_damaged(&self, key: BackupKey) {
         self.read.lock().insert(key, BackupState::Damaged);
     }
