@@ -20,7 +20,8 @@ pub struct Throttle(Mutex<Account>);
 struct Account {
     /// Bytes per second; 0 is no limit.
     rate: u64,
-    /// Like `paid`, in billionths of a byte, so that each nanosecond pays for exactly `rate` units.
+    /// The total bytes requested so far. Like `paid`, it counts in billionths of a byte, so that
+    /// each nanosecond adds exactly `rate` to `paid`.
     booked: u128,
     paid: u128,
     updated: Option<Instant>,
@@ -49,8 +50,9 @@ impl Throttle {
         self.account().rate = rate;
     }
 
-    /// Waits until the last request is paid for. Requests pass before they are paid for, so many
-    /// short transfers with one throttle each would otherwise be unlimited.
+    /// Waits until the bytes that have already passed are within the rate. A request passes before
+    /// its own bytes are accounted for, so without this call, a series of short transfers with a
+    /// new throttle each would not be limited at all.
     pub async fn settle(&self) {
         self.until_paid(self.book(0)).await;
     }

@@ -13,16 +13,17 @@ use ogee_common::limits::{REQUEST_BYTES_MAX, SECTOR_BYTES, VOLUME_BYTES_MAX};
 use ogee_common::sim;
 use std::ops::Range;
 
-/// Bytes of data in one batch.
+/// The most bytes of volume data in one batch.
 pub(super) const DATA_BYTES_MAX: u64 = REQUEST_BYTES_MAX as u64;
-/// Runs in one batch.
+/// The most runs (contiguous changed ranges) in one batch.
 pub(super) const RUNS_MAX: usize = 4096;
 const HEADER_BYTES: usize = 25;
 const RUN_HEADER_BYTES: usize = 17;
-/// Bytes of a batch before compression.
+/// The maximum size of a batch in bytes, before compression.
 const PLAIN_BYTES_MAX: usize =
     HEADER_BYTES + RUNS_MAX * RUN_HEADER_BYTES + REQUEST_BYTES_MAX as usize;
-/// Bytes of an encoded batch. zstd adds less than 1 % to data that does not compress.
+/// The maximum size of an encoded batch in bytes. zstd adds less than 1 % to data that does not
+/// compress.
 pub const ENCODED_BYTES_MAX: usize = PLAIN_BYTES_MAX + PLAIN_BYTES_MAX / 100;
 /// The fastest regular zstd level. A higher one would become the bottleneck sooner on a link of 10
 /// Gbit/s.

@@ -21,8 +21,8 @@ use std::time::Duration;
 
 /// One call covers at most this much of a volume, because it first lists all chunks in its range.
 const RANGE_BYTES_MAX: u64 = 256 << 30;
-/// A call starts no more reads after this time, so that it ends before a short-lived snapshot is
-/// deleted.
+/// One call to [`Digests::of`] starts no more reads after this time. A mirror's snapshots are
+/// short-lived, so a longer call could find its snapshot deleted.
 const TIME_MAX: Duration = Duration::from_secs(2);
 /// A call starts no more reads once it has this many digests.
 const BLOCKS_ENOUGH: usize = 4096;

@@ -8,12 +8,13 @@
 //! Use a client with [`ogee_client::Workload::Bulk`], so that guest IO has priority.
 //! `docs/internals/copying.md` explains why no change is missed. The caller must keep these rules:
 //!
-//! - The source does not change: it is a snapshot, or its writer is held.
-//! - Source and base are opened anew for each copy, because only a grant tells of a salvage.
-//! - A copy resumes only with the same source and base. For any other, a half-written target is
-//!   [`Base::Unknown`], and so is a target after a salvage.
+//! - The source does not change during the copy: it is a snapshot, or its writer is paused.
+//! - Source and base are opened anew for each copy. A salvage (the recovery of a copyset that lost
+//!   writes) can change their content, and only a new attach reports that.
+//! - A copy resumes only with the same source and base. Otherwise, and after a salvage of the
+//!   target, the half-written target must be passed as [`Base::Unknown`].
 //! - During the copy, the target is at least as large as the source and the base.
-//! - After its first whole copy, a layer gets the mark of [`Volume::mark_filled`].
+//! - After the first complete copy into a layer, the caller calls [`Volume::mark_filled`].
 //!
 //! [`compare`] checks a finished copy by reading both sides, and [`Digests`] does so between sites.
 

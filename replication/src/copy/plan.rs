@@ -41,7 +41,8 @@ impl Base {
     pub(super) fn trusted(&self, source: &Volume) -> Self {
         let Self::Snapshot(base) = self else { return self.clone() };
         let position = base.positions()[0];
-        // This also rejects a live volume as its own base.
+        // Fall back to a full copy if the base cannot report changes since its own position, which
+        // is also true of a live volume, or if a salvage may have altered it.
         if !base.can_compare(position) || source.attach_info().is_salvaged(position) {
             return Self::Unknown;
         }
@@ -56,7 +57,8 @@ impl Base {
 /// Whether a plan trusts the record of writes, or reads pages to confirm that they have changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Precision {
-    /// A page that was written counts as changed, unless a flatten or a restore may have done it.
+    /// A page that was written counts as changed. The exception is a page that a flatten or a
+    /// restore may have written, because those can store a page without changing its content.
     Written,
     /// A page counts as changed only if its content differs.
     Content,
@@ -66,7 +68,7 @@ pub(super) enum Precision {
 pub(super) enum Action {
     Zero,
     Copy,
-    /// Copy it unless the base has the same content.
+    /// Read the page from both source and base, and copy it only if they differ.
     Compare,
 }
 

@@ -20,7 +20,7 @@ use std::ops::Range;
 /// The size and alignment of a [`Block`]. Two sites must agree on it to compare their digests.
 pub(super) const BLOCK_BYTES: u64 = 1 << 20;
 const _: () = assert!(BLOCK_BYTES <= REQUEST_BYTES_MAX as u64);
-/// Limits for the blocks that are read at once.
+/// The most bytes and the most blocks that a comparison reads concurrently.
 const READ_BYTES_MAX: u64 = 8 * BLOCK_BYTES;
 const READ_BLOCKS_MAX: usize = 64;
 

@@ -44,8 +44,9 @@ pub fn apply<'a, E: From<CopyError> + Send + 'a>(
         if range.start > range.end {
             return Err(CopyError::Mismatch("it resumes beyond the end").into());
         }
-        // Zero the tail first, so that an offset at the end of the range means that the copy is
-        // done.
+        // Zero the target beyond the end of the source first. Done last, this step could be skipped
+        // after a crash, because a saved offset at the end of the range means that the copy is
+        // complete.
         zero(target, range.end..size_bytes).await.map_err(CopyError::Write)?;
         let mut done = Progress { offset: range.start, data_bytes: 0 };
         let mut rest = range;

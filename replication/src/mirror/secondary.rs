@@ -30,16 +30,18 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A catalog exchange fails after this many poll intervals, even if the source says that it is
 /// busy.
 const EXCHANGE_POLLS_MAX: u32 = 60;
-/// The longest pause after a plan with checks.
+/// The longest pause before the next exchange with the peer, if the MDS has asked us to check
+/// volumes for changes.
 const CHECK_PAUSE: Duration = Duration::from_secs(1);
 
-/// If a worker's IO times out, it may be the only one that cannot reach the chunkservers. It then
-/// pauses for longer than a claim lasts, so that another worker can take over. Such pauses are
-/// rare, because there may be no other worker.
+/// How long a worker pauses after a volume IO has timed out. It may be the only worker that cannot
+/// reach the chunkservers, so it lets its claim on the peer expire and another worker take over. It
+/// does so at most once per [`REST_INTERVAL_MIN`], because there may be no other worker.
 const REST: Duration = Duration::from_secs(20);
 const REST_INTERVAL_MIN: Duration = Duration::from_mins(5);
 
-/// Limits for each peer. Syncs and copies together stay below the peer's connection limit.
+/// The most concurrent syncs, volume copies and checks for each peer. Syncs and copies together
+/// stay below the number of connections that the peer accepts.
 const SYNCS_MAX: usize = 32;
 const COPIES_MAX: usize = 24;
 const CHECKS_MAX: usize = 64;

@@ -71,7 +71,7 @@ impl PeerService {
             let (kind, body) = wire.receive_frame(&Pace::default()).await?;
             match kind {
                 FrameKind::Catalog => {
-                    // A decoded catalog takes much memory, so decode it only once it is our turn.
+                    // A decoded catalog takes much memory, so wait for a permit before decoding it.
                     let turn = wire.prepare(async { Ok(self.catalogs.acquire().await) }).await?;
                     let theirs = wire.decode(&body)?;
                     let ours = wire.prepare(self.exchange(theirs)).await?;

@@ -72,7 +72,8 @@ impl Sync {
             result = Box::pin(self.pull(request)) => result,
             _ = stop.changed() => Ok(()),
         };
-        // Errors are harmless here: the next sync repeats some work, and ends the attaches.
+        // Save the progress and detach the volumes. Errors are harmless: the next sync then repeats
+        // some copying, and ends the attaches that we leave behind.
         let _ = self.note().await;
         let attached = std::mem::take(&mut *self.attached.lock());
         let detaches: Vec<_> = attached.values().map(Volume::detach).collect();

@@ -14,8 +14,9 @@ use ogee_proto::mds as m;
 
 /// Bytes per second that periodic verification reads at each site, for all volumes of one peer.
 pub(super) const PERIODIC_RATE: u64 = 8 << 20;
-/// What one periodic slice reads. Each slice costs an entry in the MDS's log, so even an empty one
-/// is charged the minimum.
+/// One slice of a periodic verification reads about [`PERIODIC_BYTES_MAX`] at most. Even an empty
+/// slice counts as this minimum against the rate limit, because each slice costs an entry in the
+/// MDS's Raft log.
 const PERIODIC_BYTES_MIN: u64 = PERIODIC_RATE / 2;
 const PERIODIC_BYTES_MAX: u64 = 4 * PERIODIC_RATE;
 
@@ -32,8 +33,8 @@ pub(super) async fn verify(
     }
     let compared = Box::pin(compare(puller, &slice, read_bytes_max)).await;
     if !slice.is_requested {
-        // Clamp the charge. The source reports its own bytes, and could otherwise stall
-        // verification by claiming a huge number.
+        // Limit the bytes that count against the rate limit. The source site reports how much it
+        // has read, and could otherwise stall verification by claiming a huge number.
         let read_bytes = compared.as_ref().map_or(0, |compared| compared.read_bytes);
         periodic.pass(read_bytes.clamp(PERIODIC_BYTES_MIN, 2 * PERIODIC_BYTES_MAX)).await;
     }

@@ -31,9 +31,11 @@ const STALL_MAX: Duration = Duration::from_secs(60);
 /// The largest message, before and after compression. The MDS accepts no larger one.
 const MESSAGE_BYTES_MAX: usize = 4 << 20;
 const _: () = assert!(ENCODED_BYTES_MAX <= MESSAGE_BYTES_MAX);
-/// The window of zstd holds two messages.
+/// The base-2 logarithm of zstd's window. The window must hold two messages, because each is
+/// compressed against the previous one.
 const WINDOW_LOG: u32 = MESSAGE_BYTES_MAX.ilog2() + 1;
-/// The most fields in a catalog. A message of valid entries reaches its size limit first.
+/// The most protobuf fields in a catalog, which bounds the memory needed to decode it. A valid
+/// catalog reaches [`MESSAGE_BYTES_MAX`] before it has this many.
 const ENTRIES_MAX: usize = MESSAGE_BYTES_MAX / 32;
 /// Under a bandwidth limit, all connections together send this many pieces per second.
 const PIECES_PER_SECOND: u64 = 16;
@@ -94,7 +96,7 @@ pub(super) struct DigestRequest {
 }
 
 impl ReadRequest {
-    /// Fails unless it begins at a sector of a snapshot of this size.
+    /// Fails unless the requested offset is a sector boundary within a snapshot of `size_bytes`.
     pub(super) const fn check_offset(&self, size_bytes: u64) -> Result<()> {
         match self.offset < size_bytes && self.offset.is_multiple_of(SECTOR_BYTES_MIN) {
             true => Ok(()),
@@ -114,7 +116,7 @@ fn has_few_fields(mut bytes: &[u8], max: usize) -> bool {
     bytes.is_empty()
 }
 
-/// A message that has a kind of frame.
+/// A protobuf message that the two sites exchange, each type in its own kind of frame.
 pub(super) trait SiteMessage: Message + Default {
     const KIND: FrameKind;
 
@@ -213,7 +215,7 @@ pub(super) struct Wire<S> {
     /// Each message is compressed against the previous one, so a catalog costs only its changes.
     last_sent: Vec<u8>,
     last_received: Vec<u8>,
-    /// Bytes in both directions, since the owner has reset it.
+    /// The bytes sent and received since the user of this connection last reset the counter.
     pub(super) carried: u64,
 }
 
@@ -341,7 +343,9 @@ fn compress(plain: &[u8], before: &[u8]) -> io::Result<Vec<u8>> {
     encoder.finish()
 }
 
-/// Stops one byte after [`MESSAGE_BYTES_MAX`].
+/// Decompresses a message that was compressed against the previous one, `before`. It stops one byte
+/// after [`MESSAGE_BYTES_MAX`], so that the caller can detect an oversized message without using
+/// unbounded memory.
 fn decompress(body: &[u8], before: &[u8]) -> io::Result<Vec<u8>> {
     let mut decoder = zstd::Decoder::with_ref_prefix(body, before)?.single_frame();
     decoder.window_log_max(WINDOW_LOG)?;

@@ -14,9 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
-/// A revocation ends open streams within about this time.
+/// How often the keys are fetched from the MDS. When a peer is revoked, its open streams end within
+/// about this time.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Outsiders can cause refreshes, but only this often.
+/// The shortest time between two fetches of the keys. A connection with an unknown key triggers a
+/// fetch, so without this limit anybody could flood the MDS.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// Keys are dropped if the MDS has not confirmed them for this long.
 const KEYS_LIFE: Duration = Duration::from_secs(30);
@@ -46,7 +48,7 @@ pub(super) struct Keyring {
     worker: u64,
     pub(super) pairings: watch::Sender<Vec<Arc<Pairing>>>,
     pub(super) listener: Mutex<m::PeerListener>,
-    /// By [`Pairing::own_public`].
+    /// The outcome of the last connection of each pairing, keyed by [`Pairing::own_public`].
     contacts: Mutex<BTreeMap<PeerPublicKey, m::PeerContact>>,
     /// When the last successful refresh began. Locked during one, so that answers stay in order.
     refreshed: tokio::sync::Mutex<Option<Instant>>,
@@ -151,7 +153,8 @@ impl Keyring {
         Ok(self.known(test))
     }
 
-    /// Has the MDS judge the other end of a connection, which holds the key `proved`.
+    /// Asks our MDS whether to accept the other end of a connection, which has proved in the TLS
+    /// handshake that it holds the key `proved`.
     pub(super) async fn judge(
         &self,
         pairing: &Pairing,
@@ -193,7 +196,8 @@ impl Keyring {
         let before = self.contacts.lock().insert(pairing.own_public, contact);
         if before.as_ref().is_none_or(|before| before.error.is_empty() != error.is_none()) {
             match error {
-                // During a pairing, its port may open a moment later.
+                // Do not warn if the very first attempt fails, because a newly paired cluster may
+                // open its port a moment later.
                 Some(error) if before.is_none() && !error.is_final() => {
                     tracing::info!(target: "controlpath", %error, "no contact with a peer yet")
                 }

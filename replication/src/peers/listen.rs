@@ -33,8 +33,8 @@ pub enum Listen {
 }
 
 impl Listen {
-    /// Where to bind, and the address to tell peers. For a wildcard, that is the one from which
-    /// this host reaches the MDS. Blocks.
+    /// Where to bind, and the address to tell peers. If we bind to all interfaces, peers are told
+    /// the address from which this host reaches the MDS. This call blocks.
     fn locate(&self, mds: &[String]) -> io::Result<(SocketAddr, String)> {
         let own_ip = || {
             let nodes = mds.iter().filter_map(|node| node.parse::<Address>().ok()?.resolve().ok());
@@ -56,7 +56,8 @@ impl Listen {
     }
 }
 
-/// Listens, and follows this host's address.
+/// Accepts connections from peers, and periodically looks up this host's address again in case it
+/// has changed.
 pub(super) async fn serve(
     keyring: &Keyring,
     listen: &Listen,

@@ -13,7 +13,8 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Room for 16 of the longest addresses.
+/// The maximum size of a greeting in bytes, which is enough for 16 addresses of the greatest
+/// length.
 const GREETING_BYTES_MAX: u16 = 8192;
 
 pub(super) async fn send(stream: &mut PinnedStream, greeting: &PeerGreeting) -> io::Result<()> {

@@ -1,4 +1,5 @@
-//! [`Copier`]: does the steps of one move, up to the switch.
+//! [`Copier`]: copies one volume to its new pool, in the steps that the MDS assigns, until the
+//! volume switches to the copy.
 //!
 //! Invariants: the copier writes only what the MDS has assigned to its current attach of the
 //! target. It copies a page of the live volume (the *head*) only if every snapshot that is still to
@@ -21,14 +22,15 @@ use parking_lot::Mutex;
 use std::error::Error;
 use std::time::Duration;
 
-/// Bounds of the pause after an error.
+/// The shortest and the longest pause before a retry.
 const RETRY_MIN: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// Once new snapshots have prolonged this many passes, ask the MDS to delay further snapshots.
 const OVERTAKEN_MAX: u32 = 2;
 /// Snapshots are delayed only if the last pass was shorter than this. Otherwise it would not help.
 const SHORT_PASS: Duration = Duration::from_secs(3);
-/// If nothing was copied for this long, the pacer starts over.
+/// If nothing was copied for this long, the limit on the guest's write rate is lifted, and the
+/// [`Pacer`] starts over.
 const LONG_WAIT: Duration = Duration::from_secs(30);
 /// The number of batches for which we check concurrently that the head has no new snapshot.
 const CHECKS_PARALLEL: usize = 16;
@@ -242,12 +244,13 @@ pub(super) struct Copier<'a> {
     pass: Pass,
     pass_began: Instant,
     copied_at: Instant,
-    /// The pass ends with this snapshot or a newer one.
+    /// The current copy pass ends once a snapshot with this id or a higher one has been copied.
     pass_end: Option<u64>,
     overtaken: u32,
     /// Whether this worker has compared all data of a recent snapshot.
     has_compared_all: bool,
-    /// The pages that attempts to switch have written since the last comparison.
+    /// The pages that unsuccessful attempts to switch have copied from the live volume since the
+    /// last comparison. The next comparison must include them.
     written_ahead: Mutex<PageSet>,
 }
 
@@ -310,7 +313,8 @@ impl<'a> Copier<'a> {
             let request =
                 m::PoolMoveRequest { path, pool: task.work.pool.clone(), ..Default::default() };
             self.planned_bytes = Some(task.cluster.mds().plan_pool_move(request).await?.copy_bytes);
-            // The first pass includes the head as it is now.
+            // The first pass ends only after a snapshot newer than all existing ones, so that it
+            // also covers the live volume's current content.
             self.pass_end = Some(step.newest + 1);
         }
         self.target.take_if(|_| !step.is_attached);
@@ -382,7 +386,8 @@ impl<'a> Copier<'a> {
         Ok(())
     }
 
-    /// Fails unless the target equals the snapshot that was just copied. No guest waits for this.
+    /// Fails unless the target equals the snapshot that was just copied. The guest's writes are not
+    /// paused during this comparison.
     async fn verify(
         &mut self,
         step: &m::PoolMoveStep,
@@ -451,7 +456,8 @@ impl<'a> Copier<'a> {
         let (head, base) = self.task.open_source(step).await?;
         head.set_urgent(true);
         target.set_urgent(true);
-        // Measuring also opens the connections, which would take too long during the write hold.
+        // Measure what is left to copy before the guest's writes are paused. This also opens the
+        // connections to the chunkservers, which would take too long during the pause.
         let left_bytes = copy::measure(&head, &base).await?;
         self.task.status.lock().note_progress();
         self.report.catch_up = true;
@@ -459,8 +465,9 @@ impl<'a> Copier<'a> {
             return Ok(false);
         }
         if !step.is_marked {
-            // The mark declares the copy complete, so set it as late as possible. It must still
-            // precede the write hold, because the copysets need a heartbeat interval to record it.
+            // Ask the MDS to mark the target as filled. That declares the copy complete, so do it
+            // as late as possible. It must still happen before the guest's writes are paused,
+            // because the copysets need a heartbeat interval to record the mark.
             self.report.catch_up = false;
             self.report.mark_filled = true;
             return Ok(false);
@@ -474,8 +481,9 @@ impl<'a> Copier<'a> {
         self.report.catch_up = false;
         let hold = task.cluster.mds().hold_pool_move(request).await?;
         match self.switch(step, hold.token, &head, &base, target).await {
-            // Count a miss only if the hold has expired. If an outage were mistaken for a slow
-            // copy, later holds would be longer than necessary.
+            // Count the attempt as too slow only if the write hold (the pause of the guest's
+            // writes) has run out. If an outage were mistaken for a slow copy, later holds would be
+            // longer than necessary.
             Err(MoveError::Mds(e)) if e.kind == MdsErrorKind::InUse && began.elapsed() >= limit => {
                 tracing::info!(target: "controlpath", task = task.holder.id, left_bytes,
                     why = e.message, "the move needs another pass");

@@ -9,7 +9,8 @@ use ogee_client::limits::SLOWDOWN_GENTLE_MIN;
 use ogee_common::limits::HOLD_MAX;
 use std::time::Duration;
 
-/// The normal limit on a write hold, not counting the switch itself.
+/// The normal time limit of a write hold, during which the guest's writes are paused for the final
+/// copy. It does not include the switch itself.
 const HOLD: Duration = Duration::from_millis(600);
 /// The part of the hold that the final copy should take.
 const LAST_COPY: Duration = Duration::from_millis(200);
@@ -21,7 +22,8 @@ const LITTLE_BYTES: u64 = 128 << 10;
 const GUEST_RATE_MIN: u64 = SLOWDOWN_GENTLE_MIN;
 /// How many holds may expire at `GUEST_RATE_MIN` before holds get longer and the rate lower.
 const MISSES_MAX: u32 = 5;
-/// After that, each expired hold halves the rate, at most this many times.
+/// Once [`MISSES_MAX`] holds have expired, each further one halves the guest's write rate, at most
+/// this many times.
 const LAST_HALVINGS: u32 = 4;
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -36,9 +38,11 @@ pub(super) struct Pass {
 pub(super) struct Pacer {
     last: Option<Pass>,
     guest_rate: Option<u64>,
-    /// The rate has just changed, so the data of the current pass was written before it applied.
+    /// Whether the guest's rate limit has just changed. The current pass then copies data that was
+    /// written under the old limit, so it says nothing about the effect of the new one.
     is_rate_new: bool,
-    /// Passes do not shrink even at the lowest rate.
+    /// Whether the copy passes fail to get shorter although the guest is limited to the lowest
+    /// write rate.
     is_stuck: bool,
     misses: u32,
 }
