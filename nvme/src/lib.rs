@@ -8,7 +8,8 @@
 //! | [`pdu`], [`wire`], [`limits`] | the bytes of the protocol |
 //!
 //! A module imports only from the rows below it. All of them reach the network and the clock
-//! through the seams of `ogee_proto` and `ogee_common`, so the simulation runs this very code.
+//! through the replaceable interfaces of `ogee_proto` and `ogee_common`, so the simulation runs
+//! this very code.
 
 mod admin;
 mod chap;

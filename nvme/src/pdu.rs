@@ -32,7 +32,7 @@ const IS_LAST: u8 = 4;
 const COMMON_HEADER_BYTES: usize = 8;
 const IC_BYTES: u8 = 128;
 const COMMAND_HEADER_BYTES: u8 = 72;
-/// The header of every other type.
+/// The header length of all PDU types that have no constant of their own above.
 const SHORT_HEADER_BYTES: u8 = 24;
 const DIGEST_BYTES: u8 = 4;
 
@@ -45,7 +45,7 @@ pub enum PduError {
     /// The PDU is not allowed at this point.
     #[error("a PDU came out of sequence")]
     Sequence,
-    /// The header does not match this digest of its own.
+    /// The header digest that the host sent, given here, does not match the header.
     #[error("a PDU header does not match its digest")]
     HeaderDigest(u32),
     /// The data is not the next part of what an R2T asked for.

@@ -1,5 +1,5 @@
-//! Asynchronous events (NVMe Base Specification 2.0, section 5.2). Most come from comparing each
-//! view with the one before.
+//! Asynchronous events (NVMe Base Specification 2.0, section 5.2). Most are detected by comparing
+//! the subsystem's current state, a [`View`], with the previous one.
 //!
 //! Invariant: reading a log page never cancels an event that is still to be sent. The reader may be
 //! a tool such as `nvme ana-log`, and then the host's kernel has learnt nothing.
@@ -9,7 +9,7 @@ use crate::wire::Status;
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// Event requests that a controller holds (AERL + 1).
+/// The most Asynchronous Event Request commands that a controller keeps outstanding (AERL + 1).
 pub(super) const REQUESTS_MAX: u8 = 4;
 const TOO_MANY_REQUESTS: Status = Status(0x105).do_not_retry();
 
@@ -64,12 +64,13 @@ impl Notice {
 /// The state of one kind of notice.
 #[derive(Debug, Default)]
 struct Topic {
-    /// A hash of what the last view said.
+    /// A hash of the state that this notice is about, as last seen. A different hash means a
+    /// change.
     seen: Option<u64>,
     changes: u64,
-    /// `changes` at the last event.
+    /// The value of `changes` when the last event was sent to the host.
     announced: u64,
-    /// `changes` when the host last cleared the log.
+    /// The value of `changes` when the host last read and cleared the notice's log page.
     cleared: u64,
     /// After an event, the next one waits until the host has cleared the log.
     is_masked: bool,
@@ -77,7 +78,7 @@ struct Topic {
 
 #[derive(Debug, Default)]
 pub(super) struct Events {
-    /// Command ids, oldest first.
+    /// The command ids of the host's outstanding Asynchronous Event Requests, oldest first.
     requests: VecDeque<u16>,
     topics: [Topic; Notice::ALL.len()],
 }
@@ -112,8 +113,9 @@ impl Events {
         Ok(())
     }
 
-    /// A notice that is not among the `enabled` bits waits: Linux reads the ANA log before it
-    /// enables events.
+    /// Returns the command id and result of the next event to send. A notice that the host has not
+    /// `enabled` is kept for later rather than dropped, because Linux reads the ANA log before it
+    /// enables events, and would miss a change in between.
     pub(super) fn next(&mut self, enabled: u32) -> Option<(u16, u32)> {
         let notice = Notice::ALL.into_iter().find(|&notice| {
             let topic = &self.topics[notice as usize];
@@ -126,7 +128,7 @@ impl Events {
         Some((cid, notice.result()))
     }
 
-    /// Begins at 1, and grows with each change.
+    /// The generation number for the notice's log page. It begins at 1, and grows with each change.
     pub(super) fn generation(&self, notice: Notice) -> u64 {
         self.topics[notice as usize].changes + 1
     }
@@ -137,7 +139,8 @@ impl Events {
         topic.cleared < topic.changes
     }
 
-    /// The host has read this log page, and has not asked to retain its event.
+    /// Records that the host has read a log page without the Retain Asynchronous Event bit, which
+    /// allows the next event for that page.
     pub(super) fn clear(&mut self, log: u8) {
         if let Some(notice) = Notice::ALL.into_iter().find(|notice| notice.log() == log) {
             let topic = &mut self.topics[notice as usize];

@@ -54,7 +54,8 @@ impl Features {
     }
 
     pub(super) fn get(&self, sqe: &Sqe, view: &View<'_>) -> Result<u32, Status> {
-        // Identify does not offer default and saved values.
+        // Refuse the Select field, because our Identify data does not advertise default or saved
+        // values.
         const SELECT: u32 = 0b111 << 8;
         if sqe.dword(10) & SELECT != 0 {
             return Err(Status::INVALID_FIELD);
@@ -64,7 +65,8 @@ impl Features {
 
     pub(super) fn set(&mut self, sqe: &Sqe, view: &View<'_>) -> Result<u32, Status> {
         const SAVE: u32 = 1 << 31;
-        // A host may always ask for these. They never occur.
+        // The event bits for SMART warnings. A host may always enable them, although we never send
+        // such events.
         const HEALTH_WARNINGS: u32 = 0xff;
         let current = self.current(sqe, view)?;
         if sqe.dword(10) & SAVE != 0 {
@@ -75,7 +77,8 @@ impl Features {
             QUEUE_COUNT if [sqe.u16_at(44), sqe.u16_at(46)].contains(&u16::MAX) => {
                 Err(Status::INVALID_FIELD)
             }
-            // A controller may grant more or fewer queues than the host wants.
+            // Ignore the requested number of queues and answer with ours, which the specification
+            // allows.
             QUEUE_COUNT => Ok(current),
             EVENT_CONFIGURATION => {
                 self.enabled_events = wanted & (Notice::supported(view) | HEALTH_WARNINGS);

@@ -2,7 +2,8 @@
 //! 1.0, section 4.1.5). Comments give the fields' names there.
 //!
 //! Invariant: all gateways describe one export alike, apart from the controller's id and version,
-//! and the namespace's use. Otherwise a host would not take them for paths to one disk.
+//! and the namespace's use. Otherwise a host would not recognise the gateways as paths to the same
+//! disk.
 
 use super::events::{Notice, REQUESTS_MAX};
 use super::{ALL_NAMESPACES, ANA_GROUP, Fields, SubsystemView, VERSION, View, check_buffer};
@@ -26,12 +27,14 @@ const INDEPENDENT_NAMESPACE: u8 = 0x08;
 
 /// The unit of MDTS and WZSL, because CAP.MPSMIN is 0.
 const MEMORY_PAGE_BYTES: u32 = 4096;
-/// NMIC. Without it, Linux adds no second path, and fails IO after six tries.
+/// The NMIC bit which says that several controllers share the namespace. Without it, Linux does not
+/// use multipath: it adds no second path, and fails an IO after six tries.
 const SHARED_NAMESPACE: u8 = 1;
 
 pub(super) const FIRMWARE: &str = env!("CARGO_PKG_VERSION");
 
-// The command counts sectors in 16 bits, and Linux relies on our limit for that.
+// Write Zeroes has a 16-bit sector count. Linux relies on our advertised limit to keep its requests
+// within that, so the limit must not exceed 65,536 sectors.
 const _: () = assert!(WRITE_ZEROES_BYTES_MAX <= 512 << 16);
 
 pub(super) fn read(sqe: &Sqe, view: &View<'_>, controller_id: u16) -> Result<Vec<u8>, Status> {
@@ -53,7 +56,7 @@ pub(super) fn read(sqe: &Sqe, view: &View<'_>, controller_id: u16) -> Result<Vec
             return Err(Status::INVALID_NAMESPACE);
         }
         NAMESPACE => namespace(&mut data, subsystem),
-        // The ids above the given one.
+        // List the namespace ids that are greater than the one in the command.
         NAMESPACE_LIST | NVM_NAMESPACE_LIST => match sqe.nsid() {
             id if id < subsystem.namespace_id => data.set_u32(0, subsystem.namespace_id),
             id if id >= ALL_NAMESPACES - 1 => return Err(Status::INVALID_NAMESPACE),
@@ -64,7 +67,8 @@ pub(super) fn read(sqe: &Sqe, view: &View<'_>, controller_id: u16) -> Result<Vec
             data.set(4, &subsystem.uuid);
             data.set(20, &[4, 1]); // the command set, which is 0
         }
-        // It only describes protection information, and there is none.
+        // This structure only describes protection information, which we lack, so it stays all
+        // zeros.
         NVM_NAMESPACE => {}
         NVM_CONTROLLER => {
             data[1] = log2(WRITE_ZEROES_BYTES_MAX / MEMORY_PAGE_BYTES); // WZSL
@@ -112,17 +116,19 @@ fn controller(data: &mut [u8], view: &View<'_>, id: u16) {
     }
 }
 
-/// VWC stays 0. Every answered write is durable, so hosts need neither Flush nor FUA.
+/// Fills in the Identify Controller fields of an IO controller. VWC (volatile write cache) stays 0:
+/// every completed write is durable, so hosts need neither Flush nor FUA.
 fn io_controller(data: &mut [u8], subsystem: &SubsystemView<'_>) {
     // SN: the UUID's first digits. udev makes a link from it, so it must differ between exports.
     data.set_text(4, 20, &format!("{:032x}", u128::from_be_bytes(subsystem.uuid)));
-    // CMIC: several ports, several controllers, ANA. Also with one gateway, like NMIC.
+    // CMIC: several ports, several controllers, and ANA. These are set even with a single gateway,
+    // so that Linux uses multipath and further gateways can be added later.
     data[76] = 0b1011;
     data.set_u32(96, 1 | 1 << 6); // CTRATT: host ids of 128 bits; any command is a keep-alive
     data[111] = 1; // CNTRLTYPE
     data[260] = 0b11; // FRMW: one slot, read-only
     data[261] |= 1; // LPA: the namespace has a SMART log
-    data[342] = 10; // ANATT, in seconds; we never report the state that it limits
+    data[342] = 10; // ANATT, in seconds; unused, because we never report an ANA transition
     data[343] = 1 | 1 << 2 | 1 << 6; // ANACAP: optimized; inaccessible; the group never changes
     data.set_u32(344, ANA_GROUP); // ANAGRPMAX
     data.set_u32(348, 1); // NANAGRPID
@@ -145,8 +151,9 @@ fn namespace(data: &mut [u8], subsystem: &SubsystemView<'_>) {
     data[30] = SHARED_NAMESPACE;
     data[33] = 0b1001; // DLFEAT: discarded sectors read as zeros; Write Zeroes can discard
 
-    // Linux shows physical blocks of one page only if a page is both atomic and preferred. A write
-    // within a page is one Raft entry. One across two pages may go to two copysets.
+    // Advertise 4 KiB as both the atomic and the preferred write size, because only then does Linux
+    // report a physical block size of 4 KiB. A write within one page is atomic, because it is a
+    // single Raft entry. A larger write is not, because it may go to two copysets.
     let page = u16::try_from(PAGE_BYTES / subsystem.sector_bytes - 1).expect("at most 7");
     let atomic = [34, 36, 40, 44]; // NAWUN, NAWUPF, NABSN, NABSPF
     let preferred = [64, 66, 68, 70, 72]; // NPWG, NPWA, NPDG, NPDA, NOWS

@@ -22,7 +22,7 @@ pub(super) const DISCOVERY: u8 = 0x70;
 
 const INVALID_LOG_PAGE: Status = Status(0x109).do_not_retry();
 
-/// Of the discovery log's header, and of each of its entries.
+/// The size in bytes of the discovery log's header, and of each of its entries.
 const RECORD_BYTES: usize = 1024;
 
 fn supported(view: &View<'_>) -> &'static [u8] {
@@ -49,7 +49,7 @@ pub(super) fn read(sqe: &Sqe, view: &View<'_>, events: &mut Events) -> Result<Ve
         (LOGS, _) => table(supported(view)),
         (FEATURES, _) => table(features::supported(view)),
         (COMMANDS, _) => commands(view),
-        // No completion refers to this log, so its one entry is empty.
+        // We never record errors in the Error Information log, so it has a single empty entry.
         (ERRORS, View::Subsystem(_)) => vec![0; 64],
         (SMART, View::Subsystem(subsystem)) => match sqe.nsid() {
             id if [0, subsystem.namespace_id, ALL_NAMESPACES].contains(&id) => {
@@ -63,7 +63,8 @@ pub(super) fn read(sqe: &Sqe, view: &View<'_>, events: &mut Events) -> Result<Ve
             ana(subsystem, events.generation(Notice::AnaState), flags & GROUPS_ONLY != 0)
         }
         (DISCOVERY, View::Discovery(entries)) => {
-            // It may have megabytes, and hosts read it in small pieces. So build only those.
+            // The discovery log can be megabytes long, and hosts read it in small pieces. So build
+            // only the records that this command asks for.
             let first = (offset / RECORD_BYTES).min(entries.len());
             offset -= first * RECORD_BYTES;
             let records = (first..=entries.len()).take(len / RECORD_BYTES + 2).map(|n| match n {
@@ -123,7 +124,7 @@ fn commands(view: &View<'_>) -> Vec<u8> {
 fn smart(totals: &Totals) -> Vec<u8> {
     const DATA_UNIT_BYTES: u64 = 512_000;
     let mut page = vec![0; 512];
-    // The available spare, in percent. Monitors take 0 for a worn-out drive.
+    // Report 100 % available spare, because monitoring tools would treat 0 as a worn-out drive.
     page[3] = 100;
     page.set_u64(32, totals.read_bytes.div_ceil(DATA_UNIT_BYTES));
     page.set_u64(48, totals.written_bytes.div_ceil(DATA_UNIT_BYTES));

@@ -32,7 +32,8 @@ const ALL_NAMESPACES: u32 = u32::MAX;
 /// The only ANA group. It holds the only namespace.
 const ANA_GROUP: u32 = 1;
 
-/// What a controller stands for, at one moment.
+/// The current state that a controller reports to its host: either a subsystem, or the discovery
+/// log.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum View<'a> {
     /// The paths that this controller's host may see, in a stable order.
@@ -45,10 +46,10 @@ pub(crate) enum View<'a> {
 pub(crate) struct SubsystemView<'a> {
     pub(crate) nqn: &'a str,
     pub(crate) uuid: [u8; 16],
-    /// For this controller's host.
+    /// The id under which this controller's host sees the namespace.
     pub(crate) namespace_id: u32,
     pub(crate) size_bytes: u64,
-    /// 512 or 4,096.
+    /// The logical sector size in bytes: 512 or 4,096.
     pub(crate) sector_bytes: u32,
     pub(crate) read_only: bool,
     /// The ANA state: "optimized", or else "inaccessible".
@@ -116,7 +117,8 @@ impl Admin {
         self.features.io_queues()
     }
 
-    /// Says that the discovery log has changed. It is too long to compare it for each command.
+    /// Records that the discovery log has changed, so that the host gets an event. Other changes
+    /// are detected by comparing views, but this log is too long to compare for each command.
     pub(crate) fn note_other_paths(&mut self) {
         self.events.note(Notice::Discovery);
     }

@@ -12,7 +12,8 @@ use ring::{digest, hmac};
 use rustls::ffdhe_groups::{FFDHE2048, FFDHE3072, FFDHE4096, FFDHE6144, FFDHE8192, FfdheGroup};
 use zeroize::Zeroizing;
 
-/// RFC 7919, appendix A.5, asks for 400 bits in the largest group.
+/// The length of our secret Diffie-Hellman exponent. RFC 7919, appendix A.5, asks for 400 bits in
+/// the largest group.
 const EXPONENT_BYTES: usize = 50;
 
 /// A hash function, with its id in messages and secrets.

@@ -39,11 +39,11 @@ const FAILURE1: [u8; 2] = [0, 0xf1];
 /// Whether a queue may be used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// Not yet.
+    /// Authentication has not finished yet.
     Pending,
-    /// Yes, also while the host authenticates again.
+    /// The host has authenticated. The queue stays usable while the host authenticates again.
     Passed,
-    /// Never. Send the last answer, and close the connection.
+    /// Authentication has failed. Send the last answer, and close the connection.
     Failed,
 }
 
@@ -156,7 +156,8 @@ impl Chap {
         Reply::with_data(message)
     }
 
-    /// The verdict changes only when the host has all messages.
+    /// Updates the verdict, but only once the host has fetched our last message, so that the
+    /// connection is not closed or used before the host knows the result.
     fn settle(&mut self) {
         match (&self.step, &self.outbox) {
             (Step::Done, None) => self.verdict = Verdict::Passed,
@@ -218,7 +219,8 @@ impl Chap {
         let hashes = offer[4..34].get(..usize::from(offer[2])).ok_or(ChapError::Malformed)?;
         let groups = offer[34..].get(..usize::from(offer[3])).ok_or(ChapError::Malformed)?;
 
-        // A secret with a longer hash gets that hash, and a larger group. Else cheaper is better.
+        // Prefer the hash that the host's secret was made for, and a Diffie-Hellman group of
+        // matching strength. If the host does not offer those, take the cheapest that it does.
         let preferred = self.secrets.host.hash_id().max(1);
         let hash = [preferred, 1, 2, 3].into_iter().find(|id| hashes.contains(id));
         let hash = hash.and_then(Hash::from_id).ok_or(ChapError::NoHash)?;
@@ -308,7 +310,8 @@ impl<'a> HostReply<'a> {
 fn check_command(sqe: &Sqe) -> Result<usize, Status> {
     // SPSP0, SPSP1, SECP
     let [_, 1, 1, 0xe9] = sqe.dword(10).to_le_bytes() else { return Err(Status::INVALID_FIELD) };
-    // An answer is padded to this length, and any outsider can leave one unread.
+    // Limit the transfer length. We pad our answer to it, and an unauthenticated peer could tie up
+    // that much memory by never reading the answer.
     if sqe.dword(11) > ADMIN_CAPSULE_DATA_BYTES_MAX {
         return Err(Status::INVALID_FIELD);
     }

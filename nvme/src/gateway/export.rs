@@ -1,8 +1,9 @@
 //! One export on this gateway: its subsystem, its hosts, and what the MDS is told about it.
 //!
-//! Invariants: the hosts that a new spec adds are admitted, and its revision is reported, only once
-//! no write of a removed host can still be applied in the current ownership period. The size
-//! reported to the MDS never exceeds the subsystem's size.
+//! A *spec* is the export's configuration from the MDS. Invariants: the hosts that a new spec adds
+//! are admitted, and its revision is reported, only once no write of a removed host can still be
+//! applied in the current ownership period. The size reported to the MDS never exceeds the
+//! subsystem's size.
 
 use super::context::GatewayContext;
 use super::size;
@@ -156,7 +157,7 @@ impl Export {
         self.spec.send_replace(Arc::new(spec));
     }
 
-    /// Ends its task, which drops the subsystem.
+    /// Stops the export's task, which removes the subsystem and disconnects its hosts.
     pub(super) fn remove(&self) {
         self.removed.notify_one();
     }
@@ -224,7 +225,8 @@ impl Export {
     }
 
     /// Waits until no write of a disconnected controller can still be applied, or until the
-    /// ownership period is over. In the latter case the MDS waits for the fence instead.
+    /// ownership period is over. In the latter case, the MDS itself waits until the chunkservers
+    /// reject this gateway's writes.
     async fn settle(&self) {
         self.subsystem.drained().await;
         loop {
@@ -240,8 +242,8 @@ impl Export {
         let state = self.holder();
         let hosts = self.subsystem.hosts();
         let applied = self.applied.lock();
-        // Report no size until this owner is anchored, because until then the previous owner may
-        // still tell a host a smaller size.
+        // Report no size until this gateway is actively serving the volume. Until then the previous
+        // owner may not be fenced yet, and could still tell a host a smaller size.
         let is_active = state.serving == NvmeServing::Active;
         let mut problem = state.problem().unwrap_or_default();
         problem.truncate(problem.floor_char_boundary(PROBLEM_BYTES_MAX));

@@ -176,7 +176,8 @@ async fn serve_volume(export: &Export, volume: &Volume) {
 async fn check_as_passive(export: &Export) -> Infallible {
     loop {
         let spec = export.spec();
-        // A rekey to a new version of the same key changes only the revision.
+        // Watch the spec's revision rather than the key's name, because a rekey to a new version of
+        // the same key leaves the name unchanged.
         let changed = || export.until(|now| now.revision != spec.revision);
         if !spec.key_name.is_empty() || export.holder().open_error.is_some() {
             tokio::select! {

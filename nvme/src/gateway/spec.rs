@@ -11,25 +11,25 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::num::NonZeroU64;
 
-/// The id of each allowed host. A host that is allowed again has another.
+/// The id of each allowed host. A host that is removed and then allowed again gets a new id.
 pub(super) type HostIds = BTreeMap<Nqn, u64>;
 
 pub(super) struct ExportSpec {
     pub(super) id: NvmeExportId,
     pub(super) revision: u64,
     pub(super) disk: DiskId,
-    /// Only for people.
+    /// The name of the volume or snapshot, only for logs and status.
     pub(super) name: VolumeRef,
-    /// Set if this process is the owner.
+    /// If this gateway owns the export, the holder id under which it attaches the volume.
     pub(super) holder: Option<NonZeroU64>,
-    /// Empty unless the volume is encrypted.
+    /// The name of the volume's wrapping key; empty if the volume is not encrypted.
     pub(super) key_name: String,
     pub(super) host_ids: HostIds,
     pub(super) subsystem: SubsystemConfig,
 }
 
 impl ExportSpec {
-    /// The error names the field that is wrong.
+    /// Validates an export's spec from the MDS. The error is the name of the invalid field.
     pub(super) fn parse(message: NvmeExportSpec) -> Result<Self, &'static str> {
         let snapshot = (message.snapshot != 0).then_some(VolumeSnapshotId(message.snapshot));
         let volume = VolumeId(NonZeroU64::new(message.volume).ok_or("volume")?.get());

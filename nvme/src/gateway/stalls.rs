@@ -61,8 +61,9 @@ async fn stalled(export: &Export, volume: &Volume) {
         let spec = export.spec();
         let must_withdraw = match spec.disk.snapshot {
             Some(_) => spec.subsystem.paths.len() > 1 && volume.is_stalled(SNAPSHOT_STALL_MAX),
-            // IO that is waiting for the MDS never reaches a fence, so it would not notice a
-            // takeover. Confirming the attach does, and then ends the attach.
+            // Check that our attach is still valid. IO that is waiting for the MDS never reaches a
+            // chunkserver, so it would not notice that another gateway has taken over. This check
+            // does, and then ends the attach.
             None => {
                 let stall = stall_reason(volume);
                 export.note(|state| state.stall = stall);
@@ -81,7 +82,8 @@ fn stall_reason(volume: &Volume) -> Option<&'static str> {
     if !volume.is_stalled(REPORT_AFTER) {
         return None;
     }
-    // The reachable replicas may be a minority, or stale.
+    // Another gateway might do better, because the replicas that this one can reach may be a
+    // minority, or stale.
     if volume.misses_replica() {
         return Some("it reaches only some of the volume's chunkservers; check its network");
     }

@@ -26,7 +26,8 @@ use std::time::Duration;
 /// Added to a host's keep-alive timeout, because Linux may use up the whole timeout between two
 /// Keep Alive commands while IO is completing.
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(2);
-/// Ends a silent discovery controller whose host has set no timeout, as the specification advises.
+/// A discovery controller whose host has set no keep-alive timeout is closed after this long
+/// without traffic, as the specification advises.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 const ABORT: u8 = 0x08;
@@ -62,7 +63,7 @@ pub(super) struct AdminQueue<'a> {
     controller: &'a Arc<Controller>,
     authentication: &'a Authentication,
     io_queues_max: u16,
-    /// 0 turns the timer off.
+    /// The host's keep-alive timeout in milliseconds; 0 turns the timer off.
     keep_alive_ms: u32,
     admin: Admin,
     /// The property CC.
@@ -159,7 +160,7 @@ impl<'a> AdminQueue<'a> {
             },
             _ if !self.is_enabled() => Err(Status::COMMAND_SEQUENCE_ERROR),
             (_, (KEEP_ALIVE, _), _) => Ok(0),
-            // "Not aborted" is always a valid answer.
+            // Never abort a command. The specification always allows the answer "not aborted" (1).
             (_, (ABORT, _), _) => Ok(1),
             (_, GET_KEEP_ALIVE, _) => Ok(self.keep_alive_ms.into()),
             (_, SET_KEEP_ALIVE, _) => {

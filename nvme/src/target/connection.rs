@@ -28,7 +28,8 @@ use std::time::Duration;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECT_DATA_BYTES: usize = 1024;
 const ANY_CONTROLLER: u16 = 0xffff;
-/// No IO queue ever names a discovery controller, so they need no ids of their own.
+/// All discovery controllers share this id. Ids only serve to match IO queues to their controller,
+/// and a discovery controller has no IO queues.
 const DISCOVERY_CONTROLLER_ID: u16 = 1;
 /// AUTHREQ.ATR in the result of Connect.
 const MUST_AUTHENTICATE: u64 = 1 << 17;
@@ -277,8 +278,8 @@ impl<'a> Connection<'a> {
         let mut stats = self.target.resources.stats.lock();
         match end {
             ConnectionEnd::HostLeft | ConnectionEnd::ControllerEnded => return,
-            // This is normal at startup. If it persists, the MDS is unreachable, or the cluster's
-            // status already reports a problem with an export.
+            // Do not log this refusal. It is normal at startup, and if it persists, either the MDS
+            // is unreachable or the cluster's status already reports a problem with an export.
             ConnectionEnd::Refused(ConnectRefusal::DiscoveryNotReady) => return,
             ConnectionEnd::Protocol(_) | ConnectionEnd::Terminated(_) => stats.protocol_errors += 1,
             ConnectionEnd::Refused(_) => stats.connects_refused += 1,

@@ -11,7 +11,8 @@ use tokio::sync::watch;
 /// The paths of each subsystem that one host may discover.
 type Listing = BTreeMap<Nqn, Vec<(SocketAddr, u16)>>;
 
-/// Lock it before the state of any subsystem.
+/// The subsystems of a target, and their discovery logs. Lock order: lock this before the state of
+/// any subsystem.
 #[derive(Default)]
 pub(super) struct Directory {
     pub(super) subsystems: BTreeMap<Nqn, Arc<SharedSubsystem>>,
@@ -20,7 +21,8 @@ pub(super) struct Directory {
     /// Wakes the discovery controllers.
     pub(super) events: watch::Sender<()>,
     by_host: BTreeMap<Nqn, Listing>,
-    /// The listings that were asked for since they last changed. A host's controllers share one.
+    /// The cached discovery log of each host that has asked for it since it last changed. All
+    /// controllers of a host share the same copy.
     logs: BTreeMap<Nqn, Arc<Vec<DiscoveryEntry>>>,
 }
 
@@ -53,7 +55,8 @@ impl Directory {
         true
     }
 
-    /// It first removes all hosts. That also stops those that are still authenticating.
+    /// Removes a subsystem. It first takes all hosts off the subsystem's allowed list, which
+    /// disconnects them and also refuses those that are still authenticating.
     pub(super) fn remove(&mut self, subsystem: &Arc<SharedSubsystem>) {
         let config = subsystem.state.lock().config.clone();
         let nqn = config.nqn.clone();

@@ -32,10 +32,10 @@ pub(super) enum ConnectionEnd {
 pub(super) enum ConnectRefusal {
     #[error("the first command is no valid Connect: {0:?}")]
     Malformed(Status),
-    /// With its byte offset in the command.
+    /// A field of the Connect command is invalid. The value is the field's byte offset.
     #[error("Connect has an invalid parameter at byte {0}")]
     Parameter(u16),
-    /// With its byte offset in the data.
+    /// A field in the Connect command's data is invalid. The value is the field's byte offset.
     #[error("the data of Connect has an invalid parameter at byte {0}")]
     DataParameter(u16),
     #[error("this gateway does not serve that subsystem")]
@@ -67,8 +67,8 @@ pub(super) mod connect_field {
 }
 
 impl ConnectRefusal {
-    /// The status and result of the completion. Nothing that depends on the target's state says
-    /// "do not retry": the gateway may just not have heard from the MDS yet.
+    /// The status and result of the completion. A refusal that depends on the target's state never
+    /// has the "do not retry" bit, because the gateway may just not have heard from the MDS yet.
     pub(super) fn completion(&self) -> (Status, u64) {
         let invalid = Status::CONNECT_INVALID_PARAMETERS;
         let in_data = |at: u16| 1 << 16 | u64::from(at);

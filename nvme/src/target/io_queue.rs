@@ -49,9 +49,10 @@ const EXPIRY_TICKS: u32 = 5;
 const JOINT_EXPIRY_TICKS: u32 = 2;
 /// Close the connection if a pending transfer makes no progress for a minute.
 const STALL_TICKS: u32 = 12;
-/// Room for unsent headers. It exceeds the headers of all responses that can be outstanding.
+/// The memory allowed for response headers that have not been sent yet. It is more than the headers
+/// of all outstanding commands can take.
 const UNSENT_HEADER_BYTES_MAX: usize = 64 << 10;
-/// PDUs that the task takes before it lets the other queues of its thread run.
+/// The most PDUs that a queue processes before it yields to the other queues on its thread.
 const PDUS_PER_TURN: usize = 2 * QUEUE_ENTRIES_MAX as usize;
 
 /// What a command needs memory for. Each purpose has its own allowance, so that reads can overtake
@@ -104,10 +105,11 @@ pub(super) struct IoQueue<'a> {
     authentication: &'a Authentication,
     /// The running step of a re-authentication. The queue reads no PDUs until the step is done.
     authenticating: Option<BoxFuture<'static, AuthenticationStep>>,
-    /// Set once the controller has joined an ownership period.
+    /// The device on which commands run. It is set once the controller has joined an ownership
+    /// period, that is, once this gateway serves the volume to this host.
     namespace: Option<Arc<Namespace<'a>>>,
     commands: BTreeMap<u16, Unanswered>,
-    /// Indexed by [`Purpose`].
+    /// The queue's memory budgets, indexed by [`Purpose`].
     memory: [Allowance<'a>; 3],
     /// The ids of the commands that wait for memory, oldest first. Indexed by [`Purpose`].
     waiting: [VecDeque<u16>; 2],

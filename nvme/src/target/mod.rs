@@ -120,7 +120,8 @@ impl Target {
         self.boxed_connection(Box::new(stream), peer)
     }
 
-    /// Not generic, so that only this crate compiles the IO path.
+    /// The body of [`Self::connection`]. It is not generic, so that the IO path is compiled once in
+    /// this crate rather than in every caller.
     fn boxed_connection(
         &self,
         stream: Box<dyn ByteStream>,

@@ -14,14 +14,15 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The most handshakes at a time, and also the most connections that are closing.
 const HANDSHAKES_MAX: usize = 1024;
-/// Lower than the limit for handshakes, because each discovery controller may hold a log page that
-/// its peer never reads.
+/// The most discovery controllers at a time. This is lower than the limit for handshakes, because
+/// each may hold a log page in memory that its peer never reads.
 const DISCOVERY_CONTROLLERS_MAX: usize = 256;
-/// One IP address may hold at most this many times the number of queues that are still free.
+/// One IP address may hold at most this many times the number of queues that are still free, so
+/// that it cannot take them all.
 const ADDRESS_SHARE: usize = 4;
 /// The unit in which queues get memory, called a *share*. Any single command fits into one.
 const SHARE_BYTES: usize = TRANSFER_BYTES_MAX as usize;
-/// Shares that all queues can borrow together.
+/// The number of shares in the common pool from which queues borrow more memory.
 const SPARE_SHARES: usize = 512;
 /// The most memory that one [`Allowance`] can have, including its own share.
 const ALLOWANCE_BYTES_MAX: usize = 16 * SHARE_BYTES;
@@ -57,11 +58,14 @@ pub(super) struct Resources {
     /// connections have closed.
     pub(super) sockets: Arc<Semaphore>,
     pub(super) handshakes: Handshakes,
-    /// These need no authentication, so at the limit they displace each other as handshakes do.
+    /// The open discovery controllers. Anybody can create one without authenticating, so at the
+    /// limit a new one closes an older one, as with handshakes.
     pub(super) discovery_controllers: Handshakes,
-    /// Connections that are only delivering their last PDUs. They also displace each other.
+    /// Connections that are only delivering their last PDUs. At the limit, a new one closes an
+    /// older one.
     pub(super) closing: Handshakes,
-    /// Keeps Diffie-Hellman to one core.
+    /// Allows one Diffie-Hellman computation at a time, so that unauthenticated peers can use at
+    /// most one core.
     pub(super) cryptography: Arc<Semaphore>,
     pub(super) stats: Mutex<TargetStats>,
     queues: Mutex<QueueCounts>,

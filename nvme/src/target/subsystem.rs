@@ -27,7 +27,8 @@ use tokio_util::sync::CancellationToken;
 
 /// The most controllers without IO queues that one host may have. One more evicts the oldest.
 const IDLE_CONTROLLERS_MAX: usize = 4;
-/// A controller counts as in use for this long after its last traffic: twice Linux's timeout.
+/// A controller counts as in use for this long after its last traffic, which is twice Linux's
+/// default keep-alive timeout. Meanwhile its host NQN is refused from other addresses.
 const IN_USE_FOR: Duration = Duration::from_secs(10);
 /// If a controller's IO is refused because it has not joined the current ownership period, its host
 /// has this long to read the ANA log. Further IO after that ends the controller.
@@ -105,7 +106,7 @@ pub(super) struct SubsystemState {
     pub(super) events: watch::Sender<()>,
     /// Oldest first.
     controllers: Vec<ControllerEntry>,
-    /// The `ControllerEntry::queues` that were told to stop.
+    /// The IO queues that were told to stop, and may not have dropped their commands yet.
     stopping: Vec<watch::Sender<()>>,
     /// Controller ids are assigned round-robin, so that a delayed Connect command does not find a
     /// different controller under its id.
@@ -314,8 +315,9 @@ impl SubsystemState {
         }
         self.controllers.push(ControllerEntry {
             controller: controller.clone(),
-            // Join the ownership period as late as possible. The controller ends with the period,
-            // and Linux needs a minute to notice that while it is still connecting.
+            // A new controller does not join the ownership period yet. It would be closed if that
+            // period ended, and Linux needs a minute to notice a close while it is still
+            // connecting.
             is_held_by: false,
             refused_at: None,
             queues_max: 0,

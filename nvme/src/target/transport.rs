@@ -16,7 +16,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// The receive buffer of an idle queue. A gateway has thousands of them.
+/// The size of an idle queue's receive buffer. It is small, because a gateway has thousands of
+/// queues.
 const BUFFER_BYTES_MIN: usize = 2 << 10;
 /// The receive buffer doubles up to this size while reads fill it. A larger PDU gets its own.
 const BUFFER_BYTES_MAX: usize = 512 << 10;
@@ -63,7 +64,8 @@ pub(super) struct Transport {
     output: SendQueue,
     queue_id: u16,
     queue_entries: u16,
-    /// Commands received, modulo `queue_entries`.
+    /// The submission queue's head pointer that completions report: the number of commands
+    /// received, modulo `queue_entries`.
     queue_head: u16,
     traffic: Traffic,
 }
@@ -201,7 +203,8 @@ impl Transport {
         cx: &mut Context<'_>,
         len: usize,
     ) -> Poll<Result<(), ConnectionEnd>> {
-        // Starting at the front again keeps the buffer in the CPU's cache.
+        // If the buffer is empty, reuse it from its start, which is probably still in the CPU's
+        // cache.
         let is_reclaimed = self.input.is_empty() && self.input.try_reclaim(self.buffer_bytes);
         let is_too_small = is_reclaimed && self.buffer_bytes < self.wanted_bytes;
         if is_too_small || self.input.capacity() < len {
