@@ -38,7 +38,7 @@ impl Chunkserver {
     }
 }
 
-/// What is known of "/dev/sdb MODEL serial NUMBER".
+/// Formats the drive as "/dev/sdb MODEL serial NUMBER", leaving out the parts that are unknown.
 impl fmt::Display for Drive {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.device)?;

@@ -3,8 +3,8 @@
 
 use ogee_common::limits::{INFLIGHT_BYTES_MAX, INFLIGHT_REQUESTS_MAX, REQUEST_BYTES_MAX};
 
-/// Body bytes of one frame: one request payload plus 64 KiB for headers, or a batch of Raft entries
-/// of that size.
+/// The maximum size of a frame's body (operation header and payload) in bytes. It leaves room for a
+/// batch of several Raft entries, each with the payload of a largest request.
 pub const FRAME_BODY_BYTES_MAX: u32 = 8 << 20;
 /// Requests of one connection whose replies a chunkserver has not sent; more stay in the socket.
 /// Many volumes share a connection, so those that wait for a stalled copyset must not fill it. This

@@ -99,7 +99,8 @@ impl VolumeLoad {
         self.reads.saturating_add(self.writes)
     }
 
-    /// Both loads together, under this one's volume. No figure of a client makes it overflow.
+    /// The sum of two loads, with the volume id of `self`. The arithmetic saturates, because the
+    /// figures come from clients and may be arbitrary.
     #[must_use]
     pub fn plus(&self, other: &Self) -> Self {
         let sum = |of: fn(&Self) -> u64| of(self).saturating_add(of(other));

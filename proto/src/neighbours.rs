@@ -1,6 +1,7 @@
 //! Notices whether several volumes use a chunkserver or a client at the same time (ADR 0033).
 //!
-//! They do if their requests alternate. A volume that only follows another has no neighbour.
+//! Volumes count as concurrent if their requests alternate. If one volume stops and another starts,
+//! they do not.
 
 use ogee_common::clock::Instant;
 use ogee_common::id::{AttachEpoch, LayerId};
@@ -12,7 +13,8 @@ const RECENT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 struct Senders {
-    /// A layer, and whether its writer sent the request. A backup is a neighbour of its own volume.
+    /// The sender of the last request: its layer, and whether it was that layer's writer. A backup
+    /// that reads a volume thus counts as a different sender than the volume's guest.
     last: Option<(LayerId, bool)>,
     changed_at: Option<Instant>,
     alternated_at: Option<Instant>,

@@ -11,7 +11,8 @@ impl CheckStopReply {
     /// The objections and what to do about them, as the end of an error message.
     pub fn refusal(&self) -> String {
         let why = self.objections.join("; ");
-        // A single `--skip` for everything would also override objections that will pass.
+        // Advise skipping only the check that waiting cannot satisfy. Skipping all checks would
+        // also override objections that go away by themselves.
         if self.is_final() {
             return format!(
                 "{why}; waiting does not help, so if IO may pause, add --skip redundancy"

@@ -2,7 +2,8 @@
 //!
 //! Every enum begins with `PREFIX_UNSPECIFIED`, and its other values have the same prefix. From the
 //! rest `build.rs` makes the word: `COPYSET_STATE_AT_RISK` is "at-risk". A value from a newer peer
-//! reads as `Unspecified`, whose word is "unknown". Code must never take that permanently news.
+//! reads as `Unspecified`, whose word is "unknown". Code must never treat that value as meaning
+//! that all is well.
 
 use crate::mds;
 use serde::{Serialize, Serializer};

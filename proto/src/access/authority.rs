@@ -34,7 +34,7 @@ pub const AUTHORITY_LIFE: Duration = Duration::from_hours(30 * 365 * 24);
 pub struct NewKey(KeyPair);
 
 impl NewKey {
-    /// Draws a key of the curve P-256.
+    /// Generates a random key on the curve P-256.
     pub fn generate() -> Result<Self, TlsError> {
         Ok(Self(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?))
     }
@@ -78,7 +78,8 @@ fn describe(params: &mut CertificateParams, name: &str, life: CertificateLife) {
     let at = |unix_s| UNIX_EPOCH + Duration::from_secs(unix_s);
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    // A clock may have been reset to 1970, and a certificate from before that could not be parsed.
+    // Backdate the certificate, but not to before 1970: this host's clock may have been reset, and
+    // we could not parse an earlier date.
     params.not_before = at(life.issued_unix_s.saturating_sub(BACKDATED.as_secs())).into();
     params.not_after = at(life.expires_unix_s).into();
     params.serial_number = Some(random_secret().to_vec().into());
@@ -93,7 +94,7 @@ fn authority_params() -> CertificateParams {
 }
 
 impl Authority {
-    /// Makes a new one.
+    /// Creates an authority with a new key and a self-signed certificate.
     pub fn generate() -> Result<Self, TlsError> {
         let key = NewKey::generate()?;
         Self::from_pem(authority_params().self_signed(&key.0)?.pem(), &key.to_pem())
@@ -106,7 +107,7 @@ impl Authority {
         Ok(Self { certificate, issuer: Issuer::new(authority_params(), key), tickets })
     }
 
-    /// Reads those two files.
+    /// Reads [`CA_FILE`] and [`CA_KEY_FILE`] from `dir`.
     pub fn load(dir: &Path) -> Result<Self, TlsError> {
         let read = |file| {
             let path = dir.join(file);
@@ -119,7 +120,7 @@ impl Authority {
         Self::from_pem(read(CA_FILE)?, &read(CA_KEY_FILE)?)
     }
 
-    /// Writes them, the key last.
+    /// Writes [`CA_FILE`] and then [`CA_KEY_FILE`] into `dir`.
     pub fn store(&self, dir: &Path) -> Result<(), TlsError> {
         store(dir, CA_FILE, &self.certificate, 0o644)?;
         store(dir, CA_KEY_FILE, &self.key_pem(), 0o600)
@@ -225,7 +226,8 @@ fn store(dir: &Path, name: &str, text: &str, mode: u32) -> Result<(), TlsError> 
     let temporary = dir.join(format!(".{name}.{:x}", u128::from_le_bytes(random_secret())));
     let write = || -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-        // Root may be writing into the folder of a daemon, so no link there is followed.
+        // Use `create_new`, which follows no symbolic link. Root may be writing into a daemon's
+        // folder, where a planted link could otherwise make it overwrite any file.
         let mut file = File::options().write(true).create_new(true).mode(mode).open(&temporary)?;
         file.set_permissions(fs::Permissions::from_mode(mode))?;
         let folder = dir.metadata()?;
@@ -238,7 +240,7 @@ fn store(dir: &Path, name: &str, text: &str, mode: u32) -> Result<(), TlsError> 
         File::open(dir)?.sync_all()
     };
     write().map_err(|source| {
-        // It may never have been made.
+        // Remove the temporary file. Ignore errors, because it may not have been created.
         let _ = fs::remove_file(&temporary);
         TlsError::Write { path, source }
     })

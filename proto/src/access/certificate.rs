@@ -13,12 +13,13 @@ use x509_cert::ext::pkix::name::GeneralName;
 /// less can still connect, so that it keeps serving and the MDS can report its clock.
 pub(super) const BACKDATED: Duration = Duration::from_hours(30 * 24);
 
-/// For whom a certificate is. A URI among its alternative names says that.
+/// Whom a certificate identifies, according to a URI among its subject alternative names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Holder {
     /// `ogee:member:PRINCIPAL`.
     Member(Principal),
-    /// `ogee:invited:PRINCIPAL`. It may only ask to become that member, once.
+    /// `ogee:invited:PRINCIPAL`. Its holder may only exchange it, once, for a member's certificate
+    /// of that principal.
     Invited(Principal),
     /// No such URI: an HTTPS or NBD server, or a client of one. The cluster refuses it.
     Outsider,
@@ -53,7 +54,7 @@ impl Holder {
 /// The content of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// For whom it is.
+    /// Whom the certificate identifies.
     pub holder: Holder,
     /// The names and IP addresses at which its holder serves. A client has none.
     pub hosts: Vec<String>,
@@ -115,13 +116,13 @@ fn unix_s() -> u64 {
 }
 
 impl CertificateLife {
-    /// A life that begins now.
+    /// A validity period of `length` that begins now.
     pub fn from_now(length: Duration) -> Self {
         let issued_unix_s = unix_s();
         Self { issued_unix_s, expires_unix_s: issued_unix_s.saturating_add(length.as_secs()) }
     }
 
-    /// The whole life.
+    /// The length of the certificate's validity period.
     pub const fn length(&self) -> Duration {
         Duration::from_secs(self.expires_unix_s.saturating_sub(self.issued_unix_s))
     }
@@ -131,12 +132,14 @@ impl CertificateLife {
         Duration::from_secs(self.expires_unix_s.saturating_sub(unix_s()))
     }
 
-    /// Whether to renew: a third has passed, or a wrong clock has dated it into the future.
+    /// Whether the certificate should be renewed: a third of its validity period has passed, or a
+    /// wrong clock has dated it into the future.
     pub fn is_due(&self) -> bool {
         self.left() <= self.length() / 3 * 2 || self.issued_unix_s > unix_s() + BACKDATED.as_secs()
     }
 
-    /// Whether people must be told: only a third is left.
+    /// Whether admins must be warned that renewal is not working, because only a third of the
+    /// validity period is left.
     pub fn is_overdue(&self) -> bool {
         self.left() <= self.length() / 3
     }

@@ -6,7 +6,8 @@
 
 use super::{Principal, Role, Scope};
 
-/// Begins the names of controllers and their nodes. The MDS invites nobody else under such a name.
+/// The prefix of the certificate names of CSI controllers and their nodes. The MDS invites nobody
+/// else under such a name.
 pub const CSI_PREFIX: &str = "csi_";
 
 fn is_part(text: &str) -> bool {
@@ -21,7 +22,8 @@ impl Principal {
             && self.name.strip_prefix(CSI_PREFIX).is_some_and(is_part)
     }
 
-    /// Whom a node of this controller becomes. `None` if this is no controller, or for a bad name.
+    /// The principal that this CSI controller's Kubernetes node `node` gets. `None` if `self` is
+    /// not a controller, or if the name is invalid.
     pub fn node(&self, node: &str) -> Option<Self> {
         let host = Self::new(Role::Host, &format!("{}_{node}", self.name), Scope::Assigned);
         host.ok().filter(|_| self.enrolls_nodes() && is_part(node))

@@ -21,7 +21,8 @@ const PREFIX: &str = "ogee1.";
 pub struct Invitation {
     /// Where the MDS nodes listen.
     pub mds: Vec<String>,
-    /// Whom the newcomer becomes. The MDS goes by the certificate, not by this.
+    /// The principal that the joining machine will get. This is only for the joining side: the MDS
+    /// trusts the invitation's certificate, not this field.
     pub principal: Principal,
     /// The certificate of the cluster's authority, in DER.
     pub authority: Vec<u8>,
@@ -61,7 +62,9 @@ impl Invitation {
         })
     }
 
-    /// Whom `ogee setup` invites. No MDS may run yet, so only these invitations have no record.
+    /// The principal of the invitations that `ogee setup` prints for further storage hosts. Unlike
+    /// all others, these invitations are not recorded in the MDS, because it may not be running
+    /// yet.
     pub fn of_setup() -> Principal {
         Principal { role: Role::Storage, name: "next-storage-host".to_owned(), scope: Scope::All }
     }
@@ -77,13 +80,14 @@ impl Invitation {
         format!("{:016x}", bytes::Buf::get_u64(&mut hash.as_ref()))
     }
 
-    /// One word for a shell, of about 1,400 characters. It is a secret until it is used.
+    /// Encodes the invitation as a token of about 1,400 characters that needs no quoting in a
+    /// shell. The token is a secret until it is used.
     pub fn to_token(&self) -> String {
         let bytes = postcard::to_stdvec(self).expect("plain data always encodes");
         format!("{PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(bytes))
     }
 
-    /// Reads a token; `None` if it is none, or cut short.
+    /// Parses a token; `None` if the text is not a token, or is truncated.
     pub fn parse(token: &str) -> Option<Self> {
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(token.trim().strip_prefix(PREFIX)?).ok()?;
         postcard::from_bytes(&bytes).ok()
@@ -95,7 +99,7 @@ impl Invitation {
             .is_ok_and(|der| *der == self.authority[..])
     }
 
-    /// Whether its hour is over, by this host's clock.
+    /// Whether the invitation is older than [`INVITATION_LIFE`], by this host's clock.
     pub fn has_expired(&self) -> bool {
         Certificate::parse(&self.certificate).is_some_and(|own| own.life.left().is_zero())
     }

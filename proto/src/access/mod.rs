@@ -36,5 +36,6 @@ pub fn random_secret() -> [u8; 16] {
     ring::rand::generate(&ring::rand::SystemRandom::new()).expect("Linux has getrandom").expose()
 }
 
-/// Begins the name of a group among the hosts of a volume: `group:rack1`.
+/// The prefix that marks a host group in the list of hosts to which a volume is assigned, as in
+/// `group:rack1`.
 pub const GROUP_PREFIX: &str = "group:";

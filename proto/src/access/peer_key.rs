@@ -12,7 +12,7 @@ use std::fmt;
 
 /// The port on which snapclone serves other clusters, unless it is configured otherwise.
 pub const PEER_PORT: u16 = 7400;
-/// Addresses of one peer.
+/// The most addresses that one peer cluster may have.
 pub const PEER_ADDRESSES_MAX: usize = 16;
 
 const TOKEN_PREFIX: &str = "ogeepeer1.";
@@ -78,12 +78,14 @@ pub struct PeerToken {
     pub addresses: Vec<String>,
     /// Its key for this pairing.
     pub server: PeerPublicKey,
-    /// Good for one thing only: to tell it the other cluster's key.
+    /// A one-time key with which the joining cluster connects, only in order to tell the inviting
+    /// cluster its own permanent key.
     pub key: PeerKey,
 }
 
 impl PeerToken {
-    /// One word for a shell, of about 180 characters. It is a secret until it is used.
+    /// Encodes the token as about 180 characters that need no quoting in a shell. The text is a
+    /// secret until it is used.
     pub fn to_text(&self) -> String {
         let mut bytes = postcard::to_stdvec(self).expect("plain data always encodes");
         let check = digest(&SHA256, &bytes);

@@ -113,17 +113,20 @@ impl Principal {
         }
     }
 
-    /// Who gets one share of what all compete for: its tenant, or else the principal itself.
+    /// The name under which this caller counts against shared limits, such as that on concurrent
+    /// requests: its tenant if it has one, and otherwise the principal itself.
     pub fn party(&self) -> String {
         self.tenant().map_or_else(|| self.to_string(), Into::into)
     }
 
-    /// Whether the scope has every volume that may be at this path.
+    /// Whether the path alone puts a volume within this principal's scope. Always false for a host
+    /// that is limited to its assigned volumes.
     pub fn covers(&self, path: &str) -> bool {
         self.scope == Scope::All || self.tenant().is_some_and(|own| top_folder(path) == Some(own))
     }
 
-    /// Turns an idempotency key into one that no other principal can get.
+    /// Hashes an idempotency key together with this principal, so that two principals who choose
+    /// the same key never get each other's tasks.
     pub fn own_key(&self, key: [u8; 16]) -> Vec<u8> {
         let whole = [b"ogee-task-key\n", &key[..], self.to_string().as_bytes()].concat();
         ring::digest::digest(&ring::digest::SHA256, &whole).as_ref()[..key.len()].to_vec()

@@ -26,7 +26,7 @@ pub enum CopyUpRight {
     None,
     /// It may fill this layer. A copyset ignores that once it has marked the layer as filled.
     Allowed(LayerId),
-    /// This layer has become complete. Copy-ups succeed and change nothing.
+    /// This layer already has all of its backup's data. Copy-ups succeed and change nothing.
     Needless(LayerId),
 }
 
@@ -39,7 +39,7 @@ pub struct Ticket {
     pub holder: Option<Principal>,
     /// The revision of the metadata in which the holder had this right.
     pub revision: u64,
-    /// The volume from which the right follows.
+    /// The volume to which the holder was given access.
     pub volume: VolumeId,
     /// That volume's tenant at that revision.
     pub tenant: Option<String>,
@@ -94,7 +94,7 @@ impl Ticket {
         }
     }
 
-    /// Whether the volume has this byte of a chunk.
+    /// Whether the byte at offset `byte` of `chunk` is within the volume's size.
     pub fn reaches(&self, chunk: ChunkIndex, byte: u32) -> bool {
         u64::from(chunk.0) * u64::from(CHUNK_BYTES) + u64::from(byte) < self.size_bytes
     }
@@ -107,19 +107,20 @@ impl Ticket {
         chain.iter().map(|parent| (parent.layer, parent.seq)).eq(self.ancestry.iter().copied())
     }
 
-    /// For Read, PageMap and ChunkList. A writer sends no ancestry.
+    /// Whether the ticket allows this Read, PageMap or ChunkList request. `chain` must be the
+    /// ticket's ancestry, or empty as a writer sends it.
     pub fn allows_read(&self, at: &LayerHeader, chain: &[Ancestor]) -> bool {
         self.names(at.layer, at.epoch, at.seq) && (chain.is_empty() || self.is_ancestry(chain))
     }
 
-    /// For Write and Zero.
+    /// Whether the ticket allows this Write or Zero request.
     pub fn allows_write(&self, at: &LayerHeader) -> bool {
         self.epoch.0 != 0
             && self.names(at.layer, at.epoch, at.seq)
             && self.reaches(at.chunk, at.offset + at.len - 1)
     }
 
-    /// For OpenLayer.
+    /// Whether the ticket allows this OpenLayer request.
     pub fn allows_open(&self, open: &OpenLayerHeader) -> bool {
         self.epoch.0 != 0
             && self.names(open.layer, open.epoch, open.seq)
@@ -202,7 +203,8 @@ impl TicketKey {
     }
 }
 
-/// What the tag of an extension covers. It cannot pass for a ticket, which begins with the cluster.
+/// The bytes that an extension's HMAC covers. They can never be mistaken for a ticket, because a
+/// ticket begins with the cluster's id.
 fn extension_text(fields: &[u8], cluster: [u8; 16]) -> Vec<u8> {
     [&b"ticket extension"[..], &cluster, fields].concat()
 }

@@ -9,9 +9,9 @@ use ogee_common::limits::HUGE_PAGE_BYTES;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum HugePageUse {
-    /// It takes no memory.
+    /// The huge page has been returned to the kernel, or was never used, so it takes no memory.
     Released,
-    /// No buffer in it came back since the last [`FrameArena::release_idle`].
+    /// No buffer in this huge page has been freed since the last [`FrameArena::release_idle`].
     Idle,
     Recent,
 }
@@ -20,7 +20,7 @@ pub(super) struct FrameArena {
     /// The address of the first huge page.
     start: usize,
     pages: Vec<HugePageUse>,
-    /// In the order of their addresses. None is empty or touches the next.
+    /// The free extents, sorted by address. None is empty or adjacent to the next.
     free: Vec<BytesMut>,
 }
 

@@ -28,8 +28,9 @@ const POOLED_BYTES_MIN: usize = 32 << 10;
 const UNIT_BYTES: usize = 64 << 10;
 /// A pooled buffer is skipped if it is more than this many times larger than needed.
 const EXCESS_MAX: usize = 4;
-/// Shorter frames stay out of the arena. The log caches them for long, and each could pin a huge
-/// page. By default they are not written with direct IO either.
+/// Frames shorter than this are not allocated from the arena. The Raft log caches small frames for
+/// a long time, and each could keep a whole huge page allocated. By default they are not written
+/// with direct IO, so they would gain nothing.
 const ARENA_BYTES_MIN: usize = 256 << 10;
 
 static KEPT: Mutex<BufferPool> = Mutex::new(BufferPool::EMPTY);

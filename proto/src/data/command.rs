@@ -78,7 +78,8 @@ pub enum Command {
     Reclaim(ReclaimHeader),
     /// Pages from a layer's backup, with their data.
     CopyUp(CopyUpHeader, Bytes),
-    /// The MDS's word that all pages of a layer's restore or import precede this entry.
+    /// The MDS's confirmation that a restore or import has written all pages of this layer in
+    /// earlier log entries.
     MarkFilled(LayerId),
     /// A salvage has found that pages of a restore or import are lost.
     MarkLost(MarkLostHeader),
@@ -92,11 +93,12 @@ pub enum Command {
 pub struct ColdMark {
     /// Pages are cold if an entry up to this index has written them.
     pub cold_index: u64,
-    /// The last entry that the leader had applied. The next mark declares it cold.
+    /// The index of the last entry that the leader had applied when it made this mark. It becomes
+    /// the `cold_index` of the next mark.
     pub next_index: u64,
     /// The leader's time of day, in ms since 1970.
     pub unix_ms: u64,
-    /// Identifies the last pass that an admin has requested.
+    /// Identifies the last request of an admin to compress all pages now.
     pub pass: u64,
 }
 

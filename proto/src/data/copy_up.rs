@@ -1,9 +1,9 @@
 //! [`CopyUpHeader`]: copies pages from a layer's backup into the layer's base version.
 //!
-//! Requires protocol version 3. Invariants: the header encodes its own length and the payload's, so
-//! `header ++ payload` is a self-describing [`super::Command`], like a Write. It has no seq, epoch
-//! or term, because its effect does not depend on the sender or the time
-//! (`ogee_chunkserver::store::write`). A page is data or zeros, never both.
+//! Invariants: the header encodes its own length and the payload's, so `header ++ payload` is a
+//! self-describing [`super::Command`], like a Write. It has no seq, epoch or term, because its
+//! effect does not depend on the sender or the time (`ogee_chunkserver::store::write`). A page is
+//! data or zeros, never both.
 
 use super::codec::{PAGE_SET_BYTES, Reader, Result, put_count, reject_if, whole};
 use super::frame::Opcode;

@@ -60,7 +60,8 @@ opcodes! {
     CopyUp = 0x08,
     /// Show a ticket for further requests of this connection. The header is the ticket.
     Ticket = 0x09,
-    /// A client that cannot reach the MDS says that it lives.
+    /// A heartbeat from a client that cannot reach the MDS. The chunkserver passes it on to the
+    /// MDS.
     KeepAlive = 0x0A,
     /// Ask which chunks of a layer have changed in a copyset.
     ChunkList = 0x0B,
@@ -134,7 +135,8 @@ pub struct FrameHeader {
     pub op_header_crc: u32,
 }
 
-/// A time in 16 bits: the low 12 are microseconds, shifted left by the high 4. At most 134 s.
+/// A duration in 16 bits: the low 12 bits are microseconds, to be shifted left by the value of the
+/// high 4 bits. At most 134 s.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ServiceTime(u16);
 

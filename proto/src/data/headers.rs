@@ -231,7 +231,8 @@ impl WriteHeader {
 pub struct ZeroHeader {
     /// Address and fencing fields.
     pub at: LayerHeader,
-    /// Record zero pages even if no version lies below them, because a backup may have data there.
+    /// Store explicit zero pages even where no older version has data. A lazily restored layer
+    /// needs that, because it would otherwise read those pages from its backup.
     pub masks: bool,
 }
 

@@ -1,5 +1,6 @@
 //! [`PageMapHeader`] and [`PageMapReply`]: which pages of a chunk hold data, and which have
-//! changed. [`ChunkListHeader`] asks a copyset which chunks are worth that question.
+//! changed. [`ChunkListHeader`] asks a copyset which chunks have any such pages, so that the others
+//! can be skipped.
 //!
 //! Invariants: a page map covers the whole chunk and has one of two fixed
 //! sizes, whatever the chunk holds. No page is both data and zero.
@@ -170,8 +171,9 @@ impl PageMapReply {
     }
 }
 
-/// Requests a copyset's chunks, from that of the header on, whose page maps may show a change.
-/// Without `since`, these are all that hold a page. `since` must be a moment that the view sees.
+/// Asks a copyset for the chunks whose page maps may show a change, starting at the header's chunk.
+/// Without `since`, it lists every chunk that holds a page. `since` must be an earlier position of
+/// the layer or of one of its ancestors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChunkListHeader(pub PageMapHeader);
 
@@ -192,7 +194,8 @@ impl ChunkListHeader {
 pub struct ChunkListReply(pub Vec<ChunkIndex>);
 
 impl ChunkListReply {
-    /// If a reply has this many chunks, more may follow. It then has the size of a page.
+    /// The most chunks in one reply, which then takes 4 KiB. If a reply has this many, more may
+    /// follow.
     pub const CHUNKS_MAX: usize = 1024;
 
     /// Encodes the header.

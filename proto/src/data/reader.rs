@@ -121,11 +121,13 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Makes room for at least `missing` bytes. A frame keeps its whole buffer alive, and a log
-    /// keeps frames for long. So later frames fill the same buffer, even if each comes alone.
+    /// Makes room for at least `missing` bytes. A small frame keeps its whole buffer allocated, and
+    /// the Raft log keeps frames for a long time. To avoid wasting memory, later frames fill up the
+    /// same buffer, even if each arrives in a separate read.
     fn make_room(&mut self, missing: usize) {
         let begun = self.buffer.len();
-        // Without living frames, start again at the front, which is in the CPU cache.
+        // If no frame refers to the buffer any more, reuse it from its start, which is in the CPU
+        // cache. Otherwise use what is left of it, or allocate a new one.
         if !(self.buffer.try_reclaim(READ_BYTES - begun)
             || self.buffer.capacity() - begun >= missing.max(ROOM_BYTES_MIN))
         {

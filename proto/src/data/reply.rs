@@ -153,8 +153,8 @@ impl ReadReply {
 
 /// The reply to a Read that asked which pages are missing: a normal header, plus those pages.
 ///
-/// Requires protocol version 3. A missing page is zeros in the payload, if there is a payload. The
-/// client must fill it in from the backup.
+/// A missing page is zeros in the payload, if there is a payload. The client must fill it in from
+/// the backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ThinReply {
     /// As in a plain reply.
