@@ -19,9 +19,11 @@ use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};
 
 pub(crate) const SERVED_MAX: usize = 256;
-/// Together with those that are served, they fit into the usual limit of 1,024 open files.
+/// The most connections that may wait to be served. Together with [`SERVED_MAX`], this stays within
+/// the usual limit of 1,024 open files.
 const WAITING_MAX: usize = 512;
-/// A connection that has had no request for this long gives way even to its own address.
+/// A connection that has been idle for this long may be closed to make room even for another
+/// connection from the same address.
 pub(crate) const IDLE_GRACE: Duration = Duration::from_secs(1);
 
 /// Since when a connection has had no request. `None` while the router handles one.
@@ -95,8 +97,9 @@ impl<S> Connections<S> {
         }
     }
 
-    /// The position of the connection that gives way to an address with `held` connections: the
-    /// longest idle one of the address that has the most.
+    /// Chooses a connection to close in favour of a new one from an address that has `held`
+    /// connections. Among those that may be closed, it picks the address with the most connections,
+    /// and then the connection that has been idle longest. Returns its index in `served`.
     fn victim(&self, counts: &BTreeMap<IpAddr, usize>, held: usize) -> Option<usize> {
         let candidates = self.served.iter().enumerate().filter_map(|(at, connection)| {
             let since = (*connection.idle_since.lock())?;

@@ -4,7 +4,8 @@
 use ogee_common::limits::MDS_CALL_TIMEOUT;
 use std::time::Duration;
 
-/// Bytes of the body of a request to snapclone's API: a few names and numbers as JSON.
+/// The maximum size of an API request's body in bytes. A body holds only a few names and numbers as
+/// JSON.
 pub const API_BODY_BYTES_MAX: usize = 64 << 10;
 /// Timeout for handling an API request. Longer than an MDS call with all its retries.
 pub(crate) const API_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);

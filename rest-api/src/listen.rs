@@ -25,8 +25,8 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tower::ServiceExt;
 
-/// Bytes of the head of a request to snapclone's API: a path of `PATH_BYTES_MAX` bytes,
-/// percent-encoded, and a token.
+/// The maximum size of a request's line and headers in bytes. It allows for a percent-encoded
+/// volume path of `PATH_BYTES_MAX` bytes, and a token.
 const API_HEAD_BYTES_MAX: usize = 32 << 10;
 /// Timeout for receiving the head of an API request.
 const API_HEAD_TIMEOUT: Duration = Duration::from_secs(15);

@@ -146,7 +146,7 @@ pub(super) async fn list(
 
 fn not_resolved(error: &RepoError) -> Problem {
     match error.kind {
-        // The name is ambiguous.
+        // The volume's name is ambiguous, which is the caller's error and not the repository's.
         RepoErrorKind::Unusable => Problem::invalid(chain(error)),
         _ => Problem::repo(error),
     }

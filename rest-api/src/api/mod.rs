@@ -67,13 +67,14 @@ use std::sync::Arc;
 pub(super) struct Api {
     cluster: Cluster,
     client: Client,
-    /// `None` in snapclone.
+    /// The console's history, users and imports. `None` when snapclone serves the API.
     console: Option<Arc<ConsoleState>>,
     mds: MdsClient,
     repositories: Repositories,
     /// `None` disables authentication.
     tokens: Option<Tokens>,
-    /// Empty in snapclone, which has no state of its own to protect.
+    /// The names that the cluster has revoked. Empty when snapclone serves the API, because it has
+    /// no state of its own that a revoked user could read.
     revoked: revoked::RevokedNames,
     metrics: Arc<ServiceMetrics>,
     /// Time and result of the last MDS health check.
@@ -150,7 +151,9 @@ pub fn rest_api(
         api.mds.clone(),
     ));
     let api = Arc::new(Api { console: Some(console), ..api });
-    // With any other certificate, the console serves only the holder of that certificate.
+    // Follow revocations only if the console can act on behalf of other users, which needs a
+    // trusted role or a cluster without TLS. With any other certificate, it serves only that
+    // certificate's holder.
     if api.cluster.principal().is_none_or(|own| own.role.is_trusted()) {
         tokio::spawn(revoked::follow(Arc::downgrade(&api)));
     }

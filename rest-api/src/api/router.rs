@@ -139,7 +139,8 @@ async fn attend(State(api): State<Arc<Api>>, request: Request, next: Next) -> Re
     let reads = matches!(*request.method(), Method::GET | Method::HEAD);
     let is_revoked = !is_public && who.as_ref().is_some_and(|who| api.revoked.contains(&who.name));
     if !is_public && (!reads || who.is_none() || is_revoked) {
-        // The MDS logs the result, but it sees only this service's address.
+        // Write an audit record with the client's address. The MDS logs the outcome of a call, but
+        // sees only the address of this service.
         let from = request.extensions().get::<SocketAddr>().map(tracing::field::display);
         let is_denied = is_revoked || who.as_ref().is_none_or(|who| who.role == Role::Viewer);
         let who = who.as_ref().map_or("unknown".to_owned(), ToString::to_string);

@@ -60,8 +60,9 @@ impl NewRepository {
         Ok(serde_json::from_value(fields).expect("these are the fields of a location"))
     }
 
-    /// The console's unit may write only to its own folder. Root also gives the repository the
-    /// owner and group that the daemons need.
+    /// The error for a repository folder that this process cannot write to; the console's systemd
+    /// unit may write only to its own folder. It advises running the command as root, which also
+    /// gives the folder the owner and group that the daemons need.
     fn inaccessible_folder(&self, why: &str) -> Problem {
         let Self { name, url, .. } = self;
         Problem::invalid(format!(

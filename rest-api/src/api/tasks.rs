@@ -1,5 +1,5 @@
-//! Creates, lists, shows and cancels tasks. `daemon.rs` runs them, and they outlive any instance
-//! ([`super`]).
+//! Creates, lists, shows and cancels tasks. The MDS stores them and snapclone runs them, so they
+//! outlive the process that serves this API.
 
 use super::input::{Filter, Parted, after_id, page_limit, task_key};
 use super::problem::{MdsResult, Problem, ProblemKind};

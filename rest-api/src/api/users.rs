@@ -71,7 +71,7 @@ fn session_failed(error: tower_sessions::session::Error) -> Problem {
     Problem::new(ProblemKind::Internal, format!("store the session: {error}"))
 }
 
-/// The address by which attempts are counted.
+/// The client's address, as the limits on sign-in attempts and anonymous requests count it.
 pub(super) fn origin_of(extensions: &Extensions) -> IpAddr {
     crate::connections::origin(extensions.get::<SocketAddr>().copied())
 }

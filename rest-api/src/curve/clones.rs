@@ -131,7 +131,8 @@ impl Curve {
         let volume = match self.mds.clone_volume(request).await {
             Ok(volume) => volume,
             Err(e) if e.kind == MdsErrorKind::AlreadyExists => {
-                // This may be a retry of the same request.
+                // The path exists. If it holds a clone of the same source, treat this request as a
+                // retry and succeed.
                 let there = self.volume_at(&new_path).await?;
                 there.filter(|v| v.parent == parent).ok_or(Code::FileExists)?
             }
@@ -143,7 +144,7 @@ impl Curve {
         Ok(json!({"UUID": CurveId::Clone { volume: volume.id }.to_string()}))
     }
 
-    /// A clone is always in the same pool as its source.
+    /// Fails unless `pool` is the source's pool, because this API cannot clone into another pool.
     async fn refuse_other_pool(&self, source: &m::Volume, pool: &str) -> Result<()> {
         let pools = self.mds.list_pools().await.map_err(|e| Code::of("list pools", &e))?.pools;
         match pools.iter().find(|p| p.name == pool) {

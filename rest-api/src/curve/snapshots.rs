@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 /// Curve's `Status` of a snapshot: done.
 const DONE: u32 = 0;
-/// Copysets are still being sealed against an unreachable client.
+/// Curve's `Status` "pending". We report it while the snapshot is not readable yet, because the
+/// volume's client was unreachable and the chunkservers must first block its delayed writes.
 const PENDING: u32 = 1;
 /// Curve's progress value for a snapshot that has just started.
 const PROGRESS_CREATED: u32 = 5;

@@ -100,7 +100,8 @@ const fn shape(is_for_volumes: bool, step_seconds: u64, range: TimeRange) -> (bo
     (is_for_volumes, Shape { step_seconds, frames, records_max, values: values as u64 })
 }
 
-/// Whether each ring is for volumes, and its shape. Finer rings come first.
+/// The ring files of the history. Each entry says whether the ring holds volumes or the other
+/// series, and gives its dimensions. Finer resolutions come first.
 const RINGS: [(bool, Shape); 6] = [
     shape(false, SAMPLE_SECONDS, TimeRange::Hour),
     shape(false, 60, TimeRange::Day),

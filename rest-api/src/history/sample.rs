@@ -8,7 +8,8 @@ use ogee_proto::mds::{DiskLoad, VolumeLoad};
 
 /// The values that are stored for a volume: four rates and two latencies.
 pub(super) const IO_VALUES: usize = 6;
-/// Other series also have their free and their usable capacity.
+/// The number of values stored for a series that is not a volume: the IO values, and its free and
+/// usable capacity.
 pub(super) const ALL_VALUES: usize = 8;
 
 /// One measurement of a series, or the sum of several.
