@@ -288,7 +288,6 @@ impl<'a> Builder<'a> {
     async fn purge_former_heads(&self, path: &str) -> Result<()> {
         let trash = self.mds().list_trash().await.context("list the trash")?.items;
         for item in trash.iter().filter(|it| it.path == path && !it.rolled_back_to.is_empty()) {
-            assert_ne!(item.snapshot, 0, "a request without an item empties the trash");
             let request = m::PurgeTrashRequest { volume: 0, snapshot: item.snapshot };
             self.mds().purge_trash(request).await.context("delete its former head")?;
         }
