@@ -9,8 +9,9 @@
 //!
 //! - Both have the row. The rows must be equal if each side's *before* covers the other's last
 //!   change, because then neither lacks an entry.
-//! - Both have it, but ours has changed since. That is always so under constant writes. So we keep
-//!   the digest after each change while we compare, and use the one of the peer's last change.
+//! - Both have the row, but ours has changed again, as it always will under constant writes. So
+//!   during a comparison we record the digest after each change, and use the digest that matches
+//!   the peer's last change.
 //! - Only we have the row. The peer must have it too if its *before* covers our last change and our
 //!   *before* covers its *after*, because then we would have applied any removal as well.
 //! - Only the peer has the row. We read after the peer, so its own comparison handles this case.
@@ -45,7 +46,8 @@ pub struct Comparison {
     pub different: Vec<RowKey>,
     /// The differing rows on which the peers agree, so this replica is wrong.
     pub outvoted: Vec<RowKey>,
-    /// Rows that could not be compared with every peer: one is missing, lags or needs repair.
+    /// Rows that could not be compared with every peer, because a peer did not answer or lags, or
+    /// because a copy of the row needs repair.
     pub uncompared: Vec<RowKey>,
     /// Why a peer gave no answer, for the log.
     pub peer_error: Option<String>,
@@ -182,7 +184,8 @@ fn pair(
     Some(DigestPair { ours: ours?, theirs: Some(theirs.crc?) })
 }
 
-/// Checks our rows against the peers' answers. `peers` includes the peers that did not answer.
+/// Compares our row digests with those that the peers sent. `peers` is the number of all peers,
+/// including any that did not answer.
 fn judge(
     own: &DigestsAnswer,
     history: &DigestHistory,
@@ -191,7 +194,8 @@ fn judge(
 ) -> Comparison {
     let mut result = Comparison::default();
     for ours in &own.rows {
-        // A row that was made after the comparison began is not part of it.
+        // Skip a row that was created after the comparison began, because its digests were not
+        // recorded.
         let Some(earlier) = history.get(&ours.key) else { continue };
         let pairs: Vec<_> =
             answers.iter().filter_map(|other| pair(ours, own.before, earlier, other)).collect();

@@ -1,7 +1,9 @@
-//! Finds pages by their write indexes, in any version of their column. This is needed because a
-//! replica that has missed a merge or a flatten stores a page under a different key than its peers.
+//! Finds pages by their write indexes, in any version of their column (all versions with the same
+//! chunk index). This is needed because a replica that has missed a merge or a flatten stores a
+//! page under a different key than its peers.
 //!
-//! Invariant: a page is taken only if it still has the write index that was asked for.
+//! Invariant: a page is used only if it still has the requested write index, which proves that it
+//! has the requested content.
 
 use super::fetch::{FetchRequest, PagesAnswer};
 use crate::store::delta::PageId;
@@ -17,7 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 impl CopysetStore {
-    /// A good copy of each of these pages, from whichever version of its column has one.
+    /// Returns an intact copy of each requested page, from any version with the same chunk index
+    /// that has one. The answer has `None` for a page without such a copy.
     pub(super) async fn copies_of(self: &Arc<Self>, ids: &[PageId]) -> Result<PagesAnswer> {
         let mut pages = vec![];
         for in_row in ids.chunk_by(|a, b| a.in_row().0 == b.in_row().0) {
@@ -44,8 +47,10 @@ impl CopysetStore {
         Ok(PagesAnswer { pages, ..PagesAnswer::default() })
     }
 
-    /// Repairs those `bad` pages of a row that a peer has in any version, and returns them. Fails
-    /// with [`ChunkStoreError::Busy`] without an answer, or with [`ChunkStoreError::NoBlocks`].
+    /// Repairs the `bad` pages of a row with copies that `peer` has in any version of the chunk,
+    /// and returns the repaired pages. Fails with [`ChunkStoreError::Busy`] if the peer does not
+    /// answer or this replica may not rewrite pages now, and with [`ChunkStoreError::NoBlocks`] if
+    /// it lacks space.
     pub(super) async fn repair_by_write_index(
         self: &Arc<Self>,
         key: RowKey,
@@ -83,7 +88,8 @@ impl CopysetStore {
                 repaired.insert(page);
             }
         }
-        // Index 0: the pages keep their write indexes.
+        // A repair is not a log entry, so pass log index 0, which makes the pages keep their write
+        // indexes.
         self.store_pages(&guard, 0, version, &mut pages).await?;
         drop(guard);
         self.note_pages_repaired(key, pages.len()).await?;

@@ -28,7 +28,8 @@ const DIGEST_BYTES: usize = 20 + 1 + 8 + 1 + 4;
 /// A request for a part of the sender's state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FetchRequest {
-    /// How much the deltas for this request would weigh, to estimate a copy: [`decode_weight`].
+    /// Asks how many data blocks the changed versions have, so that the receiver can estimate the
+    /// progress of its copy. See [`decode_weight`].
     Weight(DeltaRequest),
     /// Opens a transfer, and asks for the first [`DeltaPart`] of its delta.
     Delta(DeltaRequest),
@@ -36,7 +37,7 @@ pub enum FetchRequest {
     DeltaPart {
         /// From [`DeltaPart::transfer`].
         transfer: u64,
-        /// Bytes of the delta that have arrived.
+        /// The number of bytes of the encoded delta that the receiver already has.
         offset: u64,
     },
     /// Data pages of a transfer's delta: [`PagesAnswer`].
@@ -48,14 +49,16 @@ pub enum FetchRequest {
         /// At most 256 pages.
         pages: Vec<PageId>,
     },
-    /// At most 256 pages, from whichever version has them: [`PagesAnswer`].
+    /// Asks for at most 256 pages by their write indexes, from any version that has them. The reply
+    /// is a [`PagesAnswer`].
     Copies(Vec<PageId>),
     /// Ends a transfer. The answer is empty.
     Close {
         /// From [`DeltaPart::transfer`].
         transfer: u64,
     },
-    /// One row, to repair pages of ours (see [`super::repair`]): [`RowAnswer`].
+    /// Asks for one row, so that the requester can repair its bad pages (see [`super::repair`]).
+    /// The reply is a [`RowAnswer`].
     Row {
         /// The row.
         key: RowKey,
@@ -78,16 +81,18 @@ pub struct RowDigest {
     pub key: RowKey,
     /// Index of the last entry that changed it.
     pub last_index: u64,
-    /// CRC32C over the data and zero bitmaps and the page checksums; `None` if a page has none.
+    /// CRC32C over the row's page states and page checksums; `None` if the row needs repair.
     pub crc: Option<u32>,
 }
 
 /// Answer to [`FetchRequest::Digests`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DigestsAnswer {
-    /// Applied index before reading the rows. They include all entries up to it.
+    /// The sender's applied index before it read the rows. The rows reflect all entries up to this
+    /// index.
     pub before: u64,
-    /// Applied index after reading the rows. They include no later entry.
+    /// The sender's applied index after it read the rows. The rows reflect no entry above this
+    /// index.
     pub after: u64,
     /// False if the range has more rows after the last one returned.
     pub complete: bool,
@@ -111,7 +116,7 @@ pub struct DeltaPart {
 pub struct PagesAnswer {
     /// Whether the sender has recently served guests. Set only for an install.
     pub has_guests: bool,
-    /// Microseconds that the request spent in the sender. Only for an install.
+    /// Microseconds that the sender spent serving the request. Set only for an install.
     pub service_micros: u64,
     /// For each requested page its CRC32C and its 4 KiB; `None` if the sender's copy is bad.
     pub pages: Vec<Option<(u32, Bytes)>>,
@@ -122,9 +127,11 @@ pub struct PagesAnswer {
 pub struct RowAnswer {
     /// The row holds the effects of exactly the entries up to this index.
     pub applied: u64,
-    /// The seqs of the chunk's versions up to the row's, without the base version.
+    /// The seqs of the versions of this chunk that the sender has, up to the requested version and
+    /// without the base version.
     pub seqs: Vec<VolumeSeq>,
-    /// Empty if the sender has no such row. A data page that was not sent counts as damaged.
+    /// The sender's row, which is empty if the sender has no such row. A page whose data is not
+    /// included in the answer is shown as damaged.
     pub row: Row,
     /// The pages that were sent, in order.
     pub data: Bytes,
@@ -135,9 +142,9 @@ pub struct RowAnswer {
 pub struct Manifest {
     /// The layers at the snapshot's position.
     pub layers: LayerTable,
-    /// The history up to that position.
+    /// The last entry of each recent Raft term, up to the snapshot's position.
     pub terms: TermEnds,
-    /// Which pages were cold at that position.
+    /// Which pages counted as cold, and so may be compressed, at the snapshot's position.
     pub cold: ColdMark,
 }
 

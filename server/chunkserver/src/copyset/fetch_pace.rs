@@ -47,8 +47,8 @@ impl FetchPace {
         self.round_trip = self.round_trip.min(took);
     }
 
-    /// Updates the estimate from a fetch. `transit` is its duration minus the sender's service
-    /// time.
+    /// Updates the estimate of the link's speed after a fetch. `transit` is the fetch's duration
+    /// minus the time that the sender spent serving it.
     pub(super) fn note_pages(&mut self, pages: usize, transit: Duration, has_guests: bool) {
         self.has_guests = has_guests;
         if pages == self.pages_max {
@@ -71,7 +71,8 @@ impl FetchPace {
         usize::try_from(pages).unwrap_or(usize::MAX).max(ANSWER_PAGES_MIN).min(self.pages_max)
     }
 
-    /// The time from the start of this fetch to that of the next.
+    /// How long after the start of a fetch of `pages` the next fetch may start. The gap leaves most
+    /// of the link to guests while they are active.
     pub(super) fn interval(&self, pages: usize) -> Duration {
         if self.has_guests { self.page_time * count(pages) * LINK_PARTS } else { Duration::ZERO }
     }

@@ -44,7 +44,8 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// Updating copied columns takes at most this many times as long as copying new ones, so that the
 /// copy always ends.
 const FOLLOW_SHARE_MAX: u32 = 4;
-/// Runs of columns in one request. Each takes at most 15 bytes.
+/// The most ranges of columns that one request lists, each with its own log position. A range takes
+/// at most 15 bytes, so this bounds the size of the request.
 const REQUEST_RUNS_MAX: usize = 2048;
 /// After waiting this long for space, the install fails and is retried, because the data that it
 /// wants may have been deleted meanwhile.
@@ -97,7 +98,7 @@ pub(crate) async fn install(
 struct Install<'a, S> {
     store: &'a Arc<CopysetStore>,
     source: &'a S,
-    /// Every column must reach this position.
+    /// The position of the Raft snapshot. The install is complete when every column has reached it.
     target: LogPos,
     /// The log index at which the copy began. Pages with a later write index are new writes, which
     /// are not rate-limited.
@@ -118,13 +119,13 @@ enum Pass {
 struct Step {
     /// The first column after the transfer's delta.
     end: u64,
-    /// The delta was skipped for lack of these blocks.
+    /// Set if the delta was skipped for lack of free blocks: the allocation request that failed.
     lacking: Option<BlockRequest>,
 }
 
 /// A received delta that is being prepared for the store.
 struct Draft {
-    /// Pages that its rows still mark as damaged have no local block yet.
+    /// The delta. Its rows mark a page as damaged for as long as the page has no local block.
     delta: Delta,
     /// Our versions that the sender no longer has.
     removed: BTreeSet<VersionKey>,
@@ -132,19 +133,21 @@ struct Draft {
     /// done.
     donors: BTreeSet<VersionKey>,
     donated: BlockSet,
-    /// The pages that we lack.
+    /// The pages that must be fetched, because this replica has no copy of them.
     wanted: Vec<PageId>,
 }
 
 /// A page that has arrived, with its checksum.
 type FetchedPage = (PageId, u32, Bytes);
 
-/// Puts the fetched pages of a delta into the blocks that were taken for them, one for each page.
+/// Stores the fetched pages of a delta in the blocks that were allocated for the delta, and records
+/// their addresses in its rows.
 struct Filling<'a> {
     store: &'a CopysetStore,
     delta: &'a mut Delta,
     unused: VecDeque<Extent>,
-    /// The cold pages of one row, which wait for the rest of that row so that they pack tightly.
+    /// The cold pages of the current row. They are held back until the row is complete, so that
+    /// they can be compressed and packed together.
     cold: Vec<FetchedPage>,
 }
 
@@ -303,7 +306,8 @@ impl<S: SnapshotSource> Install<'_, S> {
             let _batch =
                 (self.old_bytes(pages) > 0).then(|| process.throttle.work(&process.guests));
             for (id, found) in pages.iter().zip(answer.pages) {
-                // Without any copy the page stays damaged, and a repair asks the other replicas.
+                // Neither the sender nor this replica has a readable copy. The page stays marked as
+                // damaged, and a later repair asks the other replicas for it.
                 let Some((crc, bytes)) = found else { continue };
                 if id.write_index <= self.cold_index {
                     filling.put_cold((*id, crc, bytes)).await?;
@@ -383,16 +387,18 @@ impl<S: SnapshotSource> Install<'_, S> {
     }
 }
 
-/// Whether an injected bug is active that shows only if the install fetches all data, and not just
-/// the changes.
+/// Whether the simulation has injected one of the bugs that show only if an install fetches all
+/// data. The install then skips its optimisation of fetching just the changes.
 fn has_bug_of_fetching_everything() -> bool {
     sim::injected(InjectedBug::InstallDropsGoodPages)
         || sim::injected(InjectedBug::TrimDuringInstall)
 }
 
-/// Nothing else changes rows during an install, so what these methods read stays true.
+/// Nothing else changes rows during an install, so the rows that these methods read cannot become
+/// outdated.
 impl CopysetStore {
-    /// The newest entry whose effects any column holds.
+    /// The newest log entry whose effects this replica holds. After an install, it can be later
+    /// than the applied position.
     pub fn newest_position(&self) -> Option<LogPos> {
         let state = self.state();
         state.applied.pos.max(state.recovery.ahead.highest())
@@ -415,7 +421,7 @@ impl CopysetStore {
         DeltaRequest { columns, from_indexes }
     }
 
-    /// Those of these rows that exist.
+    /// Loads the rows with these keys, and leaves out any that do not exist.
     pub(super) async fn existing_rows(
         self: &Arc<Self>,
         keys: &[RowKey],
@@ -477,11 +483,15 @@ impl CopysetStore {
         for (key, row) in &mut delta.rows {
             let holders: Vec<_> =
                 holders(*key).filter_map(|key| ours.get_key_value(&key)).collect();
-            // Compressed pages of this row may share a block, but no other row may get it too.
+            // A local block may be reused by only one row, although several compressed pages of
+            // that row may share it. So collect this row's blocks, and mark them as taken
+            // afterwards.
             let mut gained = vec![];
             for page in row.damaged().iter() {
                 let write_index = row.write_index(page).expect("it is held");
-                // If the sender has lost the row, our newest copy may still turn out to be right.
+                // Normally a local copy is reused only if its write index matches. If the sender
+                // has lost the row, the right write index is unknown, so keep our newest copy and
+                // mark it as unsettled: it may still prove to be correct.
                 let mark = write_index & UNSETTLED;
                 let kept = holders.iter().find_map(|(holder, old)| {
                     let own = old.write_index(page).map(|own| own & !UNSETTLED | mark);
@@ -512,7 +522,8 @@ impl CopysetStore {
     }
 
     async fn take_blocks(&self, count: usize) -> Result<Allocation> {
-        // A draft may hold its blocks for long, so it must leave some for overwrites.
+        // An install may hold these blocks for a long time, so use a priority that leaves part of
+        // the pool's headroom for guests' overwrites.
         let priority = if count > 0 { Priority::Growth } else { Priority::Overwrite };
         let request = BlockRequest { blocks: count as u64, priority };
         loop {

@@ -1,8 +1,9 @@
 //! Learns from other replicas which pages a lost row held (`docs/internals/index-damage.md`).
 //!
-//! A row that cannot be read counts as 256 *unsettled* pages, and merges, flattens and installs
-//! pass those on. A repair first settles them: it learns their states and write indexes. Then it
-//! fetches their data, as for any damaged page.
+//! If a row cannot be read, all its 256 pages are *unsettled*: this replica does not know whether
+//! they hold data, are zero or are absent. Pages stay unsettled through merges, flattens and
+//! installs. A repair first settles them: it learns their states and write indexes. Then it fetches
+//! their data, as for any damaged page.
 //!
 //! Invariant: a page is settled only by a peer that has applied every entry that may have changed
 //! it, and whose row holds the effect of no entry which this replica has not applied.
@@ -29,8 +30,8 @@ impl CopysetStore {
             .await
     }
 
-    /// Settles the unsettled pages of a loaded row from a peer's answer, if that answer is known to
-    /// describe the same log state.
+    /// Replaces the unknown states of a row's unsettled pages with those in a peer's answer, but
+    /// only if the peer's row is known to reflect the same log entries as ours.
     pub(super) fn settle(
         &self,
         _guard: &WriteGuard<'_>,

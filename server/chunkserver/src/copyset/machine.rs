@@ -31,8 +31,9 @@ use std::sync::atomic::Ordering;
 /// The reply to a command that was not refused.
 const ADMITTED: &[u8] = &Status::Ok.code().to_le_bytes();
 
-/// The column whose data a command changes, if any. A deletion of layers affects all columns but
-/// has none here, because it is safe to repeat.
+/// The chunk index whose data a command changes, if it changes exactly one. Entries whose effects
+/// an install has already fetched for that chunk index are skipped. Deleting layers affects all
+/// chunks but returns `None`, because it is safe to repeat.
 const fn column_of(command: &Command) -> Option<ChunkIndex> {
     match command {
         Command::Write(WriteHeader { at, .. }, _) | Command::Zero(ZeroHeader { at, .. }) => {
@@ -65,7 +66,8 @@ impl CopysetMachine {
         Self { store, failed: false }
     }
 
-    /// Applies a command. A large write has a `shadow` if its data is on the disk already.
+    /// Applies a command. `shadow` is set for a large write whose data bypassed the log and is
+    /// already in its data blocks.
     async fn apply_command(
         &self,
         pos: LogPos,
@@ -75,8 +77,9 @@ impl CopysetMachine {
         loop {
             let guard = self.store.write_lock.lock().await;
             match self.execute(&guard, pos, &command, shadow.as_ref()).await {
-                // Retrying is safe: only the admission has had an effect so far, and it is
-                // idempotent.
+                // Wait for free blocks and apply the command again. This is safe because the failed
+                // attempt has only updated the layer table, and repeating that update changes
+                // nothing.
                 Err(ChunkStoreError::NoBlocks(request)) => {
                     drop(guard);
                     self.store.wait_for_blocks(request).await?;
@@ -96,7 +99,8 @@ impl CopysetMachine {
         shadow: Option<&Arc<ShadowWrite>>,
     ) -> Result<Bytes> {
         let store = &self.store;
-        // Checks the fence.
+        // Refuse the command if the layer table forbids it, for example because its writer has been
+        // fenced.
         if let Err(refusal) = self.admit(command, pos) {
             return Ok(refusal.reply().into());
         }
@@ -136,8 +140,8 @@ impl CopysetMachine {
     }
 
     /// Checks a command against the layer table and updates the table. A write is refused if its
-    /// attach epoch is below the fence, its seq is sealed, or it names another term. The
-    /// entry then stays in the log and changes nothing.
+    /// attach epoch is below the fence, its seq is sealed, or it names another term. A refused
+    /// entry stays in the log and changes nothing.
     fn admit(&self, command: &Command, pos: LogPos) -> Result<(), LayerRefusal> {
         let mut state = self.store.state();
         let own = |copyset: CopysetId| {
@@ -173,8 +177,8 @@ impl CopysetMachine {
         }
     }
 
-    /// Loads the rows that a batch of writes will change. On a large disk few of them are cached,
-    /// and each would otherwise wake a thread of its own.
+    /// Loads the rows that a batch of writes will change, all at once. On a large disk few rows are
+    /// cached, and loading them one at a time would cost a thread wake-up for each.
     async fn prefetch_rows(&self, entries: &[ApplyEntry]) {
         let mut rows = vec![];
         for entry in entries {
@@ -209,8 +213,9 @@ impl CopysetMachine {
                 Bytes::new()
             }
             EntryKind::Command(command) => {
-                // The proposer could decode this entry. Skipping it would make this replica
-                // diverge.
+                // The leader could decode this entry, so it comes from a newer build. Stop with an
+                // error, because skipping the entry would make this replica diverge from the
+                // others.
                 let unknown =
                     |source| ChunkStoreError::UnknownEntry { index: entry.pos.index, source };
                 let command = Command::decode(&command).map_err(unknown)?;
@@ -262,7 +267,8 @@ impl StateMachine for CopysetMachine {
     }
 
     fn term_ends(&self, snapshot: &RaftSnapshot) -> Vec<LogPos> {
-        // The install reports a bad manifest.
+        // Ignore a manifest that cannot be decoded, because the install that follows reports the
+        // error.
         Manifest::decode(&snapshot.manifest).map_or(vec![], |found| found.terms.as_slice().to_vec())
     }
 
@@ -310,8 +316,9 @@ impl StateMachine for CopysetMachine {
         Some(Box::pin(async move {
             let done = match begun {
                 Some(begun) => begun.finish().await,
-                // A checkpoint could not begin at once. Run it later, when it covers more entries,
-                // so that those need not wait for another task's checkpoint.
+                // The checkpoint could not begin at once, because another checkpoint is running or
+                // the write lock is held. Wait for that here in the background, so that applying
+                // entries is not blocked.
                 None => store.checkpoint().await,
             };
             done.map_err(|e| StateMachineError { verb, source: Box::new(e) })
@@ -334,7 +341,8 @@ impl StateMachine for CopysetMachine {
         let result = super::install::install(&self.store, &snapshot, source).await;
         self.store.set_installing(false).await;
         let Err(e) = result else { return self.checkpoint().await.map(drop) };
-        // If the source failed, the leader retries.
+        // Only a failure of our own store stops the replica. After any other failure, such as an
+        // unreachable sender, the leader retries the install.
         if e.is_fatal() {
             self.failed = true;
             if let InstallError::Store(error) = &e {

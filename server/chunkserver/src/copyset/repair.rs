@@ -54,10 +54,12 @@ const BUSY_READ_WAIT: Duration = Duration::from_secs(1);
 /// Rows that one client read may repair from other replicas before the client must retry.
 const READ_REPAIRS_MAX: usize = 16;
 
-/// Poll count and interval while our row catches up with a peer's.
+/// How often, and at what interval, a repair checks whether this replica has applied the entries
+/// that a peer's copy of the row already reflects.
 const CATCH_UP_POLLS: usize = 50;
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(1);
-/// The longest time that one attempt of a read holds back writes to a row.
+/// The longest time for which the leader holds back writes to a row, on behalf of a read that is
+/// waiting for a repair of that row.
 const QUIESCE_MAX: Duration = Duration::from_secs(1);
 
 /// The longest pause between background attempts at a row that waits for a peer or for room.
@@ -69,11 +71,12 @@ const LOST_PAUSE_MAX: Duration = Duration::from_secs(300);
 /// How the repair of a page ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RepairOutcome {
-    /// The page is good now, or nothing holds it any more.
+    /// The page is readable now, or it no longer exists.
     Good,
-    /// A peer lags or is ahead. It may help later.
+    /// A peer has applied more or fewer changes to the row than this replica, so a later attempt
+    /// may succeed.
     OutOfStep,
-    /// A peer is missing, or this replica cannot be written now.
+    /// A peer did not answer, or this replica cannot rewrite pages now.
     Postponed,
     /// All peers have answered, and none has a copy that is known to be correct.
     Lost,
@@ -83,13 +86,14 @@ pub enum RepairOutcome {
 #[derive(Default)]
 struct Peer {
     requests: usize,
-    /// The pages that it was asked for.
+    /// The pages whose data was requested from the peer.
     asked: PageSet,
     /// `None` if the last request failed.
     answer: Option<RowAnswer>,
 }
 
-/// Our row during a repair, and where it stands in the log.
+/// This replica's copy of the row that is being repaired, with its bad pages and the applied index
+/// at which it was read.
 struct OwnRow {
     bad: PageSet,
     row: Arc<Row>,
@@ -102,8 +106,9 @@ impl OwnRow {
         let is_level = peer.applied >= self.row.last_index && self.applied >= peer.last_index();
         self.bad.iter().all(|page| match (self.row.write_index(page), peer.row.write_index(page)) {
             _ if self.row.unsettled().contains(page) => peer.row.unsettled().contains(page),
-            // The peer has the right block, but cannot serve it until it has confirmed the block
-            // against our index (see "unsettled" in `store::row`). So ask it again.
+            // The peer's block has the right write index, but the peer has marked the page as
+            // unsettled (see `store::row`) and will not serve it before it has repaired its own
+            // row. So asking again may help.
             (Some(ours), Some(theirs)) if theirs == ours | UNSETTLED => false,
             (ours, theirs) => ours == theirs || is_level,
         })
@@ -119,14 +124,16 @@ impl OwnRow {
             (PageState::Data { crc, .. }, _) => {
                 peer.page(page).filter(|bytes| crc32c(bytes) == crc).map(NewPage::of)
             }
-            // The entry zeroed part of a page that already read as zeros. Our copy was unreadable
-            // then, so we marked the page as damaged.
+            // The page reads as zeros on the peer. This happens when an entry zeroes part of a page
+            // that was already all zeros: a replica that could not read the old page marked it as
+            // damaged instead.
             (_, PageState::Zero) => Some(NewPage::Zero),
             _ => peer.page(page).map(NewPage::of),
         })
     }
 
-    /// The outcome for a page of which these peers have sent no correct copy.
+    /// The outcome for a page for which no peer has sent a correct copy: whether the page is lost
+    /// or worth another attempt.
     fn outcome_without_proof(&self, peers: &[Peer]) -> RepairOutcome {
         let ready = || peers.iter().filter_map(|p| p.answer.as_ref());
         if !ready().all(|peer| self.is_in_step(peer)) {
@@ -216,7 +223,8 @@ impl CopysetStore {
     ) -> Result<RepairOutcome> {
         let key = version.row(row_of(page).0);
         if !self.unsettled_pages(key).await?.is_empty() {
-            // The disk may have failed only for a moment, so read the row again.
+            // The read error that made us give up on the row may have been temporary. So drop the
+            // row from the cache, which makes the next lookup read it from the disk again.
             self.process.rows.lock().remove(&(self.id, key));
         }
         let asked = self.recheck(key).await?;
@@ -329,7 +337,8 @@ impl CopysetStore {
         let outcome = if left.contains(page - first) { verdict } else { RepairOutcome::Good };
         let lost = if verdict == RepairOutcome::Lost { left } else { PageSet::EMPTY };
         self.state().note_bad_pages(version.row(row), own.bad, lost);
-        // Index 0: the row keeps the index of its last change.
+        // A repair is not a log entry, so pass log index 0. The row then keeps the index of its
+        // last change.
         match self.store_pages(&guard, 0, version, &mut pages).await {
             Ok(()) => {}
             Err(e) if e.kind() == ChunkStoreErrorKind::NoSpace => {
@@ -379,7 +388,8 @@ impl CopysetStore {
         Ok(good)
     }
 
-    /// The bad pages of a row. If it has none, takes the row off the queue.
+    /// Reads a row's pages again and returns those that are bad. If none is, removes the row from
+    /// the repair queue.
     async fn recheck(self: &Arc<Self>, key: RowKey) -> Result<PageSet> {
         let pages = pages_of_row(key.row);
         let guard = self.write_lock.lock().await;
@@ -458,8 +468,8 @@ impl CopysetStore {
             let repaired = !still_bad.contains(&in_row);
             done.repaired += u32::from(repaired);
             if !repaired && source.address().is_none() {
-                // Do not log pages that were already marked as damaged. Status reports them, and
-                // there may be millions.
+                // Do not log pages that were already marked as damaged, because `ogee status`
+                // reports them and there may be millions.
                 continue;
             }
             tracing::warn!(

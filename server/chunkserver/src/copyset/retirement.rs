@@ -21,7 +21,8 @@ use std::time::Duration;
 /// The checksum key of retirement messages. Other fetch messages use a different key, so they never
 /// decode as one of these.
 const KEY: &[u8] = b"retirement";
-/// A member answers after this time, or after this many rows.
+/// A member replies to a request after checking rows for this long, or after `STEP_ROWS` rows. The
+/// leaving replica then asks it to continue.
 const STEP_TIME: Duration = Duration::from_millis(500);
 const STEP_ROWS: usize = 256;
 
@@ -30,18 +31,18 @@ const STEP_ROWS: usize = 256;
 pub struct RetirementRequest {
     /// The leaving replica.
     pub replica: ReplicaId,
-    /// Its chunkserver.
+    /// The id of the chunkserver that hosts the leaving replica.
     pub process: u32,
     /// The leaving replica's applied index. The member must catch up first, or it would not know
     /// all rows.
     pub applied: u64,
-    /// Look only at the rows that await repair.
+    /// Whether the member checks only the rows in its repair queue, instead of all its rows.
     pub known_damage_only: bool,
-    /// The last row that is done.
+    /// The last row that the member has already checked. It continues after this row.
     pub after: Option<RowKey>,
 }
 
-/// Ends a message with a row, or with nothing.
+/// Appends an optional row key to a message, and then the checksum.
 fn seal_with(mut body: Vec<u8>, row: Option<RowKey>) -> Bytes {
     body.extend(row.map(|row| row.encode(CopysetId(0))).unwrap_or_default());
     seal(KEY, body).into()
@@ -94,8 +95,9 @@ impl RetirementRequest {
 }
 
 impl CopysetStore {
-    /// Serves a [`RetirementRequest`]. Fails if a page that
-    /// `leaving` may have cannot be repaired now.
+    /// Serves a [`RetirementRequest`]: verifies the next rows, and repairs their bad pages from
+    /// `leaving`. Fails if a bad page that `leaving` may have cannot be repaired now, so that
+    /// `leaving` is not deleted yet.
     pub async fn serve_retirement(
         self: &Arc<Self>,
         request: &RetirementRequest,
@@ -114,8 +116,9 @@ impl CopysetStore {
                 break;
             }
         }
-        // Repairs are not logged, so make them durable before answering. The checkpoint that a
-        // repair requested may already be running, so also wait for that.
+        // Repairs are not written to the log, so a checkpoint must make them durable before the
+        // leaving replica is told that it can go. Such a checkpoint may already be running, so also
+        // wait for it.
         if self.state().checkpoint_wanted_since.is_some() {
             self.checkpoint().await?;
         }

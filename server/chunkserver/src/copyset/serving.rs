@@ -79,9 +79,10 @@ use std::sync::atomic::Ordering;
 /// The source of a read's ancestry.
 #[derive(Debug, Clone)]
 pub enum ReadChain {
-    /// The chain stored by OpenLayer; empty if the layer is unknown.
+    /// Use the ancestry that this copyset recorded when the layer was opened. It is empty if the
+    /// layer is unknown.
     Known,
-    /// From the request of a read-only client.
+    /// Use the ancestry that a read-only client sent with its request.
     Given(Arc<[Ancestor]>),
 }
 
@@ -92,7 +93,7 @@ pub struct ReadRange {
     pub at: ChunkKey,
     /// Newest visible seq.
     pub seq: VolumeSeq,
-    /// Parents.
+    /// The ancestor layers, from which pages that the layer lacks are read.
     pub chain: ReadChain,
     /// First byte in the chunk.
     pub offset: u32,
@@ -115,8 +116,9 @@ impl ReadChain {
     }
 }
 
-/// The newest seq visible to a request. An attached client is the only writer and sees its whole
-/// layer. Its own seq may be merged away if a snapshot is taken and deleted during the read.
+/// The newest seq that a request may see. An attached client is the layer's only writer, so it sees
+/// all versions. The seq in its request is not used as a limit, because if a snapshot is taken and
+/// deleted during the read, that seq's data may be merged into a newer version.
 pub(crate) const fn seq_seen(at: &LayerHeader) -> VolumeSeq {
     if at.epoch.0 == 0 { at.seq } else { VolumeSeq(u64::MAX) }
 }
@@ -141,7 +143,8 @@ pub enum ReadOutcome {
     Data {
         /// The range, contiguous.
         bytes: Bytes,
-        /// One CRC32C for each touched page, of the fragment in it.
+        /// One CRC32C for each page that the range touches, covering only the part of the page that
+        /// lies in the range.
         crcs: Vec<u32>,
     },
 }
@@ -151,7 +154,8 @@ pub enum ReadOutcome {
 pub struct ReadAnswer {
     /// What was read.
     pub outcome: ReadOutcome,
-    /// For each page touched, whether no version holds it. Empty unless requested.
+    /// For each page in the range, whether it is absent from the layer and all its ancestors. Empty
+    /// unless the client asked for this.
     pub missing: Vec<bool>,
 }
 
@@ -220,7 +224,8 @@ impl CopysetStore {
             range.chain = ReadChain::Given(chain[..shown].into());
         }
         let read = self.read_verified(&range).await;
-        // Check again: a concurrent deletion may have left the result incomplete.
+        // Check again after reading, because if the layer or snapshot was deleted meanwhile, some
+        // pages may wrongly have read as zeros.
         self.admit_read(&header.at).map_err(ReadError::Refused)?;
         let read = read?;
         let missing = match header.thin.is_some() {
@@ -286,12 +291,14 @@ fn outcome(range: &ReadRange, read: &PagesRead) -> ReadOutcome {
     ReadOutcome::Data { bytes, crcs }
 }
 
-/// Which versions of a view are newer than a moment.
+/// The versions that were written after an earlier point in a volume's history (the *moment*), and
+/// whose pages therefore count as changed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum NewerVersions {
-    /// The view has nothing in common with the moment.
+    /// The moment is not in the history of the layer being read, so every version counts as newer.
     All,
-    /// Those of the nearer layers, and those of the moment's layer above its seq.
+    /// All versions of the `nearer` layers, which lie between the reader and the moment's layer,
+    /// and the versions of the moment's layer above its seq.
     Than { nearer: Vec<LayerId>, moment: Ancestor },
 }
 
@@ -324,7 +331,8 @@ struct RowMap {
     data: PageSet,
     zero: PageSet,
     changed: PageSet,
-    /// The rows whose unsettled pages count as data.
+    /// The rows with unsettled pages. Their true state is unknown, so the map shows them as holding
+    /// data.
     damaged: Vec<RowKey>,
 }
 
@@ -495,7 +503,8 @@ impl FetchHandler for CopysetFetch {
 }
 
 impl CopysetStore {
-    /// The state as of the last checkpoint, as a Raft snapshot.
+    /// Builds a Raft snapshot at the position of the last checkpoint. It holds no pages, because
+    /// the receiver fetches those separately.
     pub(crate) fn raft_snapshot(&self) -> RaftSnapshot {
         let state = self.state();
         let manifest = Manifest::encode(&state.layers, &state.recovery.terms, state.recovery.cold);
