@@ -12,7 +12,8 @@ pub const HEADROOM_BYTES_MAX: u64 = 32 << 20;
 /// Bytes per second that all rebuilds of a chunkserver fetch from others, unless configured
 /// otherwise.
 pub(crate) const INSTALL_BYTES_PER_SECOND: u64 = 128 << 20;
-/// Times that a repair asks every other replica.
+/// How many times one repair asks each of the other replicas before it gives up for now.
 pub(crate) const READ_REPAIR_ROUNDS: usize = 5;
-/// Pause between repair rounds: a follower learns of a commit with the next entries or heartbeat.
+/// Pause between two such requests. It gives a lagging follower time to learn of the latest commit,
+/// which arrives with the next entries or heartbeat.
 pub(crate) const READ_REPAIR_PAUSE: Duration = Duration::from_millis(50);

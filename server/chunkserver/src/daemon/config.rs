@@ -95,7 +95,7 @@ fn default_rebuild_mib_per_second() -> u32 {
     u32::try_from(crate::limits::INSTALL_BYTES_PER_SECOND >> 20).unwrap_or(u32::MAX)
 }
 
-/// A fixed default, as the function that serde needs.
+/// Returns `N`. It exists because serde takes a function, not a constant, as a field's default.
 const fn number<const N: u32>() -> u32 {
     N
 }
@@ -109,12 +109,12 @@ type ConfigError = ogee_config::ConfigError<ConfigProblem>;
 /// One wrong value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigProblem {
-    /// A wildcard or port 0.
+    /// The listening address is a wildcard or has port 0.
     #[error(
         "listen = \"{0}\": give the address and port that others connect to, not 0.0.0.0, [::] or port 0"
     )]
     Listen(Address),
-    /// No MDS.
+    /// The list of MDS addresses is empty.
     #[error("mds is empty: name at least one MDS address")]
     NoMds,
     /// A name with characters that are not allowed.
@@ -125,10 +125,10 @@ pub enum ConfigProblem {
         /// What is wrong.
         why: ogee_common::name::NameError,
     },
-    /// A relative path.
+    /// `data_dir` is a relative path.
     #[error("data_dir = {0:?}: give an absolute path")]
     RelativeDataDir(PathBuf),
-    /// A relative path.
+    /// The TLS directory is a relative path.
     #[error("tls.dir = {0:?}: give an absolute path")]
     RelativeTlsDir(PathBuf),
     /// The metadata cache is below its minimum size.

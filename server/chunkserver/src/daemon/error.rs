@@ -98,15 +98,16 @@ impl DaemonError {
 )]
 struct FullDisk(String);
 
-/// What to do with a damaged disk. Its files may hold the last copy of some data, so this deletes
-/// nothing.
+/// The advice that error messages give for a damaged disk. It tells the operator to delete nothing,
+/// because the disk may hold the last copy of some data.
 pub const REPLACE_DISK_ADVICE: &str = "\
     start all other chunkservers, then replace the drive with `ogee disk replace ID DEVICE` (see: \
     ogee disk ls); or, if `ogee status` shows a leader for every copyset, run `ogee disk drain \
     ID`, move all files out of the data directory and start once with --new-disk; keep them until \
     the status is OK";
 
-/// The disk has lost something that it acknowledged.
+/// An error cause for a disk with a damaged or missing file, which has therefore lost data that it
+/// had acknowledged.
 #[derive(Debug, thiserror::Error)]
 #[error("it is damaged ({0}); {advice}", advice = REPLACE_DISK_ADVICE)]
 struct DamagedDisk(String);
@@ -125,7 +126,7 @@ pub(crate) enum DaemonErrorReason {
     /// Superblock of wrong length, magic or checksum.
     #[error("the superblock is damaged")]
     DamagedSuperblock,
-    /// The next start rescues the metadata store.
+    /// The metadata store is damaged, and the next start will copy what is readable into a new one.
     #[error("a part of it is damaged; start the chunkserver again, and it rescues the rest")]
     NeedsRescue,
     #[error("a table of its index is damaged; repeat this command with --rescue")]

@@ -49,7 +49,8 @@ impl MdsChannel {
         Self { configured, learned, dir, network, current }
     }
 
-    /// A channel for another runtime. It uses the addresses that this one learns.
+    /// Creates a channel with its own connection, for use on another tokio runtime. It shares the
+    /// list of learned MDS addresses with this channel.
     pub(crate) fn with_own_connection(&self) -> Self {
         let own = Self::new(self.configured.clone(), self.network.clone());
         Self { learned: self.learned.clone(), ..own }
@@ -60,7 +61,7 @@ impl MdsChannel {
         // Fall back to the configuration if the file is missing or damaged.
         let kept = dir.read_small(FILE, FILE_BYTES_MAX).ok().flatten().unwrap_or_default();
         *self.learned.lock() = parse(&kept);
-        // Called once.
+        // This cannot fail, because `keep_in` is called only once.
         let _ = self.dir.set(dir);
     }
 
@@ -100,8 +101,9 @@ impl MdsChannel {
     }
 
     /// Calls the leader, trying each address once and following redirects. Returns the leader's
-    /// error immediately, or the last error if no leader was reached. An MDS that calls this disk
-    /// foreign may have taken over one address, so the others are still tried.
+    /// error immediately, or the last error if no leader was reached. If an MDS says that this disk
+    /// belongs to another cluster, the other addresses are still tried, because that one address
+    /// may have been reused by a different cluster.
     pub(crate) async fn call<R: Clone, T, F>(
         &self,
         request: &R,
@@ -116,7 +118,8 @@ impl MdsChannel {
         let mut others = self.addresses();
         self.network.add_relays(&others.iter().map(ToString::to_string).collect::<Vec<_>>());
         rng::shuffle(&mut others);
-        // Names are tried last, so that a dead name server delays no heartbeat.
+        // Addresses are popped from the end, so this tries IP addresses before host names. A dead
+        // DNS server then does not delay heartbeats.
         others.sort_by_key(|addr| !addr.is_name());
         for _ in 0..others.len() * 2 + 1 {
             let (addr, client) = match next.take() {

@@ -22,8 +22,8 @@ pub(crate) struct Metrics {
     pub(crate) sessions: Arc<Sessions>,
 }
 
-/// Serves metrics until the future is dropped. Without a `fixed_addr`, the MDS decides whether
-/// they are served beside `listen`.
+/// Serves metrics until the future is dropped. Without a `fixed_addr`, they are served only if the
+/// cluster has metrics switched on, at a port derived from `listen`.
 pub(crate) fn serve(
     metrics: Metrics,
     fixed_addr: Option<SocketAddr>,

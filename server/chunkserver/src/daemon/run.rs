@@ -53,8 +53,8 @@ use tokio::task::JoinSet;
 /// Size of a chunkserver's arena for large frames, which must hold what the log caches and queues.
 /// Each huge page of the arena is returned to the kernel once it has been unused for two seconds.
 const FRAME_ARENA_BYTES: usize = WAL_CACHE_BYTES + WAL_QUEUE_BYTES_MAX;
-/// Least free data blocks that a chunkserver keeps for overwrites, in bytes. It aims at half of
-/// its space reserve.
+/// Lower limit of the headroom: the bytes of free data blocks that a chunkserver keeps for
+/// overwrites. Within its limits, the headroom is half of the space reserve.
 const HEADROOM_BYTES_MIN: u64 = 8 << 20;
 
 /// How often to check that the data directory still exists.
@@ -134,7 +134,8 @@ impl Process {
             .and_then(|network| network.serve_as(&config.listen, addr).map(|()| network))
             .map_err(|e| Kind::Certificate.error("read certificates for", &path, e))?
             .with_probes(tokio::runtime::Handle::current());
-        // The MDS must hear the IP address, not the name.
+        // Replace a host name with the resolved address, because the MDS needs the chunkserver's IP
+        // address.
         let config = &ChunkserverConfig { listen: addr.into(), ..config.clone() };
         let mds = Arc::new(MdsChannel::new(config.mds.clone(), network.clone()));
         let started = DiskMonitor::start(&path, addr, &mds)
@@ -204,7 +205,8 @@ impl Process {
             moves: Arc::default(),
             tasks: Default::default(),
         });
-        // The first reply to a leader must already say whether the disk is full.
+        // Measure the free space before serving, because even the first reply to a Raft leader must
+        // say whether this disk is full.
         control.refresh_space();
         control.bad_rows.refresh(&control.copysets).await;
         let metrics = Metrics {
@@ -321,7 +323,8 @@ async fn open_chunk_store(
         let checkpoint = index::checkpoint_index(&*meta, copyset).map_err(failed)?;
         match wal.references_after(group, checkpoint).await {
             Ok(found) => drop(references.insert(copyset, found)),
-            // The log has marked this replica as damaged. The others continue.
+            // The log is corrupt for this replica only, and has marked it as damaged. Continue with
+            // the other replicas.
             Err(error) if error.kind() == WalErrorKind::Corrupt => {}
             Err(error) => return Err(Kind::Disk.error("read log in", path, error)),
         }

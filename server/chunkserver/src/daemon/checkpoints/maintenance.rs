@@ -55,8 +55,9 @@ impl Maintenance {
             let is_quiet =
                 std::mem::replace(&mut written, records) == records && space != SpaceState::Full;
             quiet = if is_quiet { quiet.wrapping_add(1) } else { 0 };
-            // Give spare log segments back only when space is low, not when the disk is full. Other
-            // files could then take the space, and the log may need it again.
+            // Delete spare log segments only while space is low, and keep them once the disk is
+            // full. On a full disk, other files would take the freed space, and the log could not
+            // get it back when it needs a new segment.
             let is_low = self.control.store.space_state() == SpaceState::Low;
             self.wal.set_returns_spares(is_low && quiet >= QUIET_TICKS);
             if quiet > QUIET_TICKS && !quiet.is_multiple_of(QUIET_TICKS) {
@@ -75,8 +76,9 @@ impl Maintenance {
                 if schedule.begin(&due, clock::now(), self.logged_bytes(), applied) {
                     self.watched_checkpoint(&hosted, &mut budget).await;
                 }
-                // Reschedule after a tick's time, because a more urgent checkpoint may have become
-                // due. The next tick begins at once.
+                // After a tick's time, leave the less urgent checkpoints and compute a new
+                // schedule, because a more urgent checkpoint may have become due. The next tick
+                // begins at once.
                 if due.can_wait() && began.elapsed() >= TICK {
                     quiet = 0;
                     break;
@@ -103,8 +105,8 @@ impl Maintenance {
         self.control.refresh_space().max(SpaceState::Available.next(free, reserve))
     }
 
-    /// The log's pressure. A log that cannot grow is reported as out of space one segment early,
-    /// because a restart needs a free segment.
+    /// How full the log is. If the file system has no room for another segment, the log is reported
+    /// as out of space one segment early, because a restart needs a free segment.
     fn log_pressure(&self) -> WalPressure {
         let mut log = self.wal.pressure();
         let free = self.control.dir.usage().map_or(u64::MAX, |usage| usage.free_bytes);
@@ -138,7 +140,7 @@ impl Maintenance {
         log.bytes + log.bypassed_bytes
     }
 
-    /// The copysets that need a checkpoint now; the log is trimmed to `log_bytes`.
+    /// Trims the log to `log_bytes`, and returns the copysets that need a checkpoint now.
     async fn due(&self, schedule: &mut Schedule, log_bytes: u64) -> Vec<DueCheckpoint> {
         let held = self.raft.trim_log(log_bytes).await;
         let now = |hosted: &HostedReplica| CheckpointCandidate {

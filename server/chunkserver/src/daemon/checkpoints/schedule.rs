@@ -25,27 +25,31 @@ const CHECKPOINT_ENTRIES: u64 = 16_384;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval in simulations, which last only seconds.
 const CHECKPOINT_INTERVAL_SIMULATED: Duration = Duration::from_secs(1);
-/// Bytes of lag from which a copyset is checkpointed in a calm moment.
+/// Once the log has grown by this many bytes since a copyset's oldest uncheckpointed entry (its
+/// lag), the copyset is checkpointed when little is being written.
 const LAG_WORTHWHILE: u64 = 32 << 20;
-/// From this lag on, a copyset is checkpointed when its turn comes.
+/// Copysets with at least this many bytes of lag are checkpointed even under load, one copyset per
+/// tick.
 const LAG_DUE: u64 = 256 << 20;
-/// From this lag on, it does not wait for its turn.
+/// A copyset with at least this many bytes of lag is checkpointed without waiting for its turn, to
+/// bound the replay after a crash.
 const LAG_LATE: u64 = 384 << 20;
-/// The log is calm if it grows by less than this in a tick.
+/// Write load counts as low (calm) if the log grows by fewer bytes than this in a tick.
 const CALM_BYTES: u64 = 128 << 10;
 /// Maximum size of the retained log.
 const LOG_BYTES_MAX: u64 = 1 << 30;
-/// The same in a simulation.
+/// Replaces `LOG_BYTES_MAX` in a simulation, which writes little data.
 const LOG_BYTES_MAX_SIMULATED: u64 = 4 << 20;
 
-/// The log may always have this size.
+/// The log is allowed at least this many bytes, even on a small or full disk.
 const LOG_BYTES_MIN: u64 = 4 * WAL_SEGMENT_BYTES;
 
 /// How much log is kept; what is older is purged.
 #[derive(Debug)]
 pub(super) struct LogBudget {
     bytes_max: u64,
-    /// The size of the log's files when the disk became full.
+    /// While the disk is full, the size that the log's files had when it became full. The log is
+    /// trimmed to this size.
     bytes_when_full: Option<u64>,
 }
 
@@ -59,7 +63,8 @@ impl LogBudget {
         Self { bytes_max, bytes_when_full: None }
     }
 
-    /// Whether trimming in large steps still leaves a follower enough log to catch up from.
+    /// Whether the disk is large enough for the maximum log size. Only then may the log be trimmed
+    /// in large steps, because enough of it remains for a follower to catch up from.
     pub(super) const fn is_large(&self) -> bool {
         self.bytes_max == LOG_BYTES_MAX
     }
@@ -70,7 +75,8 @@ impl LogBudget {
         self.bytes_when_full =
             (space == SpaceState::Full).then(|| self.bytes_when_full.unwrap_or(log.bytes));
         let file_bytes = match self.bytes_when_full {
-            // Free the oldest segment, however short the log is.
+            // The log cannot grow, so ask for one byte less than its size. That makes trimming free
+            // the oldest segment, however short the log is.
             _ if log.no_space => log.bytes.saturating_sub(1),
             Some(bytes) => bytes.max(LOG_BYTES_MIN),
             None => self.bytes_max,
@@ -83,9 +89,11 @@ impl LogBudget {
 pub(super) struct CheckpointCandidate {
     pub(super) copyset: CopysetId,
     pub(super) applied: u64,
-    /// Its store asks for a checkpoint: memory for dirty metadata runs short.
+    /// Whether the copyset's store needs a checkpoint now, because it has too many dirty rows or
+    /// too many blocks waiting to be freed.
     pub(super) asks: bool,
-    /// Its last checkpoint prevents an oversized log from being purged.
+    /// Whether the log is over its size limit and cannot be purged until this copyset takes a new
+    /// checkpoint.
     pub(super) holds: bool,
 }
 
@@ -94,7 +102,7 @@ pub(super) struct CheckpointCandidate {
 enum CheckpointReason {
     /// Memory or log space must be freed, or the lag has reached `LAG_LATE`.
     Needed,
-    /// A replay would be long.
+    /// The lag has reached `LAG_DUE`, so a replay after a crash would take long.
     Lag,
     /// Little is being written, so a checkpoint now disturbs no guest.
     Calm,
@@ -119,7 +127,8 @@ impl DueCheckpoint {
 
 struct LastCheckpoint {
     applied: u64,
-    /// The log's bytes when the copyset last had nothing to checkpoint.
+    /// The total bytes written to the log at the time when this copyset last had nothing to
+    /// checkpoint. Its lag is measured from here.
     log_bytes: u64,
     at: Instant,
 }

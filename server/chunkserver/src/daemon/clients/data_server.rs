@@ -39,7 +39,7 @@ pub(crate) struct DataServer {
     pub(crate) cluster: [u8; 16],
     pub(crate) process: Arc<RaftProcess>,
     pub(crate) copysets: Arc<Copysets>,
-    /// Clients may ask for a tunnel to these.
+    /// The addresses of the other chunkservers. A client may ask for a tunnel to any of them.
     pub(crate) peers: Arc<PeerAddresses>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) withdrawals: Arc<Withdrawals>,
@@ -50,7 +50,8 @@ pub(crate) struct Connection {
     server: Arc<DataServer>,
     caller: Caller,
     rights: Rights,
-    /// The caller does bulk work, and must leave the last free space to guests.
+    /// Whether the client does bulk work, such as a restore. Its writes are refused earlier than
+    /// those of guests when space runs low.
     is_bulk: bool,
 }
 
@@ -80,7 +81,9 @@ impl Handler for Connection {
             Opcode::ChunkList => self.chunk_list(&frame, responder),
             Opcode::CopyUp => self.copy_up(&frame, responder),
             Opcode::Ticket => responder.status(self.rights.show(&frame, self.server.cluster)),
-            // It needs no ticket, which only the MDS could renew. Nobody can guess a client's id.
+            // A keep-alive needs no ticket, because only the MDS can renew tickets and the client
+            // may be unable to reach it. Forging one is not feasible, because client ids cannot be
+            // guessed.
             Opcode::KeepAlive => match KeepAliveHeader::decode(frame.op_header()) {
                 Ok(header) => {
                     session.keep_alive(header.client);
@@ -94,8 +97,8 @@ impl Handler for Connection {
     }
 
     fn closed(&self) {
-        // A follower may have no connection of its own to its leader. This is then the only sign
-        // that the leader has died.
+        // Tell Raft that the peer has disconnected. A follower may have no outgoing connection to
+        // its leader, and this is then its only immediate sign that the leader has died.
         if let Caller::Chunkserver(peer) = &self.caller {
             peer.closed();
         }
@@ -128,9 +131,11 @@ impl Connection {
         counters.writes.fetch_add(1, Relaxed);
         counters.write_bytes.fetch_add(data.len() as u64, Relaxed);
         let responder = note_sender(&hosted, header.at.layer, header.at.epoch, responder);
-        // The frame's body becomes the log entry as it is. The fence is checked when it is applied.
+        // Propose the frame's body unchanged as the log entry. Whether the writer has been fenced
+        // is checked when the entry is applied, so that all replicas decide alike.
         self.propose(&hosted, header.at.layer, frame.body.clone(), Some(header.at.term), responder);
-        // The reply waits for these rows, so load them while the entry is replicated.
+        // Applying the write needs these metadata rows, so start loading them now, while the entry
+        // is being replicated.
         let rows = hosted.store.uncached_rows(&header.at);
         if !rows.is_empty() {
             tokio::spawn(async move { hosted.store.prefetch_rows(rows.into_vec()).await });
@@ -145,7 +150,8 @@ impl Connection {
         if !self.is_bulk {
             return hosted.store.space_state() != SpaceState::Full;
         }
-        // Bulk work can fill a small disk between two periodic checks. Those also log any error.
+        // Measure the free space now, because bulk work can fill a small disk between two periodic
+        // checks. An error is ignored here, since the periodic check logs it.
         let _ = hosted.store.process().refresh_space();
         hosted.store.space_state() == SpaceState::Available
     }
@@ -289,7 +295,8 @@ impl Connection {
         run_or_spawn(follower_read(hosted, header, responder));
     }
 
-    /// Needs no ticket, because it tells no more than a Status.
+    /// Serves a request for the read index. It needs no ticket, because the reply reveals no more
+    /// than that to a `Status` request.
     fn read_index(&self, frame: &Frame, responder: Responder) {
         let Some((header, responder)) =
             Self::decoded(StatusHeader::decode(frame.op_header()), responder)
@@ -338,7 +345,8 @@ impl Connection {
         tokio::spawn(chunk_list(hosted, header, responder));
     }
 
-    /// Proposes without a term, because a late copy-up is harmless.
+    /// Proposes a copy-up. Unlike a write, it is not tied to a Raft term, because it only fills
+    /// missing pages and so is harmless if it is applied late.
     fn copy_up(&self, frame: &Frame, responder: Responder) {
         let Some((command, responder)) = Self::decoded(Command::decode(&frame.body), responder)
         else {
@@ -369,7 +377,7 @@ impl Connection {
         else {
             return;
         };
-        // Every member may know who leads.
+        // No ticket is needed, because any member of the cluster may learn who leads a copyset.
         let Some(hosted) = self.server.copysets.serving(header.copyset) else {
             return responder.status(Status::UnknownCopyset);
         };
@@ -384,13 +392,15 @@ impl Connection {
 /// own. A cached read never waits.
 fn run_or_spawn(work: impl Future<Output = ()> + Send + 'static) {
     let mut work = Box::pin(work);
-    // Nothing is lost with this waker, because a new task is polled at once.
+    // Polling with a no-op waker loses no wake-up, because tokio polls a newly spawned task at
+    // once, and the future then registers the real waker.
     if work.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
         tokio::spawn(work);
     }
 }
 
-/// Counts a request of an attach. Its reply will say whether others use this chunkserver too.
+/// Records which attached volume sent a request, and sets the reply's backpressure flag if other
+/// volumes are using this chunkserver too.
 fn note_sender(
     hosted: &HostedReplica,
     layer: LayerId,
@@ -411,9 +421,10 @@ fn answer_applied(reply: &Bytes, responder: Responder) {
 }
 
 impl DataServer {
-    /// Adds a ticket extension to a `StaleSeq` reply. The client needs it to use the new seq in
-    /// other copysets, and it may be cut off from the MDS. A minimum seq comes from the MDS or from
-    /// a ticket, so the MDS has given it out.
+    /// Adds a ticket extension to a `StaleSeq` reply, which tells the client to write with a higher
+    /// seq. The client needs the extension to use that seq in other copysets, and may be unable to
+    /// get a new ticket from the MDS. Granting it is safe, because a layer's minimum seq is always
+    /// one that the MDS has issued.
     fn with_extension(&self, reply: &[u8], layer: LayerId) -> Option<Bytes> {
         let minimum = reply.strip_prefix(&Status::StaleSeq.code().to_le_bytes())?;
         let seq = VolumeSeq(u64::from_le_bytes(minimum.try_into().ok()?));
@@ -461,8 +472,9 @@ const fn status_of(error: &RaftError) -> Status {
         RaftError::NotLeader(_) | RaftError::Unknown => Status::NotLeader,
         RaftError::NoQuorum => Status::NotReady,
         RaftError::TooLong => Status::BadRequest,
-        // The next checkpoint makes room in a full log. After `Status::NoSpace`, a discard would
-        // queue in the client behind the writes that wait for the space that it frees.
+        // A full Raft log is temporary, because the next checkpoint makes room, so report it as
+        // overload. After `Status::NoSpace` the client would hold its writes until space is freed,
+        // and a discard that could free space would queue behind them.
         RaftError::NoSpace | RaftError::Overloaded => Status::Overloaded,
         RaftError::Stopped => Status::DiskFailed,
     }
@@ -509,7 +521,8 @@ async fn read(hosted: HostedReplica, header: ReadHeader, mut responder: Responde
     }
 }
 
-/// A bad page is repaired in the background, while the client asks the leader.
+/// Serves a read on a follower. If a page is bad, the read fails so that the client asks the
+/// leader, and the page is repaired in the background.
 async fn follower_read(
     hosted: HostedReplica,
     header: FollowerReadHeader,
@@ -543,7 +556,8 @@ async fn follower_read(
     }
 }
 
-/// The store reads whole pages.
+/// The buffer size that a read needs: its range rounded out to whole pages, because the store reads
+/// whole pages.
 const fn buffer_bytes(header: &ReadHeader) -> u32 {
     (header.at.offset % PAGE_BYTES + header.at.len).next_multiple_of(PAGE_BYTES)
 }
@@ -557,7 +571,7 @@ fn count_read(hosted: &HostedReplica, header: &ReadHeader, began: clock::Instant
     counters.read_bytes.fetch_add(header.at.len.into(), Relaxed);
 }
 
-/// The header and the payload.
+/// Splits the result of a read into the header and the payload of the reply.
 fn read_reply(outcome: ReadOutcome) -> (ReadReply, Bytes) {
     match outcome {
         ReadOutcome::AllZero => (ReadReply { crcs: vec![] }, Bytes::new()),
@@ -575,7 +589,7 @@ async fn page_map(hosted: HostedReplica, header: PageMapHeader, mut responder: R
     if let Err(error) = hosted.group.read_barrier().await {
         return answer_error(error, hosted.group.leader(), responder);
     }
-    // A page map is smaller than a page.
+    // Reserve one page of reply memory, which is more than any page map needs.
     if responder.reserve(PAGE_BYTES).await.is_err() {
         return;
     }

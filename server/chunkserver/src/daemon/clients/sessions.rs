@@ -12,7 +12,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Heartbeats repeat a keep-alive for this long, because one of them may be lost.
+/// After a client's keep-alive, heartbeats report that client to the MDS as alive for this long.
+/// That spans several heartbeats, in case one is lost.
 const KEEP_ALIVE_LIFE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
@@ -41,7 +42,7 @@ impl Sessions {
         (all.len(), all.values().map(|entry| entry.connections).sum())
     }
 
-    /// The clients that have just sent a keep-alive, sorted.
+    /// The ids of the clients that have sent a keep-alive within `KEEP_ALIVE_LIFE`, sorted.
     pub(crate) fn living_clients(&self) -> Vec<u64> {
         let all = self.0.lock();
         let heard = all.values().filter_map(|entry| entry.keep_alive);
@@ -51,7 +52,8 @@ impl Sessions {
         clients
     }
 
-    /// Registers a connection. Returns `None` unless its generation is above all known ones.
+    /// Registers a connection. Returns `None` if the session already has a connection of the same
+    /// or a higher generation.
     pub(crate) fn hello(
         self: &Arc<Self>,
         id: SessionId,

@@ -19,7 +19,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-/// A line `NAME[/TENANT] REVISION` for each withdrawal, after the CRC32C of these lines.
+/// The file that stores withdrawn access rights. It starts with a CRC32C of the rest, followed by a
+/// line `NAME[/TENANT] REVISION` for each withdrawal.
 const FILE: &str = "withdrawals";
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// The most tickets that one connection keeps. At the limit all are dropped, and the client
@@ -34,11 +35,12 @@ pub(crate) struct Withdrawals {
     dir: DataDir,
     network: Network,
     revisions: Mutex<Revisions>,
-    /// All withdrawals up to this revision are stored.
+    /// The metadata revision up to which all withdrawals have been saved on this disk.
     through: AtomicU64,
 }
 
-/// The last withdrawals, by name and tenant. The empty tenant stands for all volumes.
+/// The revision of the latest withdrawal, by the ticket holder's name and then by tenant. An empty
+/// tenant means that the withdrawal covers all volumes.
 #[derive(Debug, Default)]
 struct Revisions(BTreeMap<String, BTreeMap<String, u64>>);
 
@@ -129,7 +131,8 @@ pub(crate) struct Rights {
     peer: Peer,
     withdrawals: Arc<Withdrawals>,
     tickets: Mutex<BTreeMap<LayerId, Vec<Ticket>>>,
-    /// Only the first refusal is logged, or a client could fill the log.
+    /// Whether this connection has already had a request refused. Only the first refusal is logged,
+    /// so that a client cannot flood the log.
     was_refused: AtomicBool,
 }
 
@@ -197,8 +200,9 @@ impl Rights {
         !self.has_tls() || self.any(at.layer, |ticket| ticket.allows_read(at, chain))
     }
 
-    /// The right of this connection to copy up pages into a chunk of `layer`. It can come from the
-    /// ticket of any layer, because a clone copies up into its ancestor.
+    /// Whether this connection may copy pages from a backup into a chunk of `layer`. All its
+    /// tickets are searched, not just those for `layer`, because a clone copies pages up into its
+    /// ancestor.
     pub(crate) fn copy_up(&self, layer: LayerId, chunk: ChunkIndex) -> CopyUpRight {
         let fits = |ticket: &Ticket| {
             ticket.copy_up == CopyUpRight::Needless(layer)

@@ -1,5 +1,5 @@
-//! Releases the [`Ballast`] when the file system runs out of space, and recreates it when there is
-//! room again.
+//! Deletes the [`Ballast`], a set of placeholder files, when the file system runs out of space, and
+//! recreates it when there is room again.
 
 use crate::store::ChunkStore;
 use ogee_common::limits::WAL_SEGMENT_BYTES;
@@ -12,7 +12,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 const TICK: Duration = Duration::from_millis(500);
-/// The pause when the file system refuses space that it shows as free, as under a quota.
+/// How long to wait before recreating the ballast after the file system has refused space that it
+/// reports as free, as happens under a quota.
 const REFUSAL_PAUSE: Duration = Duration::from_secs(10);
 
 /// Runs until dropped.

@@ -17,23 +17,24 @@ const SURPLUS_TICKS: usize = 20;
 /// The most slabs given back per tick. It is small because a file system that sends discards stalls
 /// all flushes meanwhile.
 const SHRINK_SLABS: u64 = 32;
-/// The limit per tick when a very large surplus has built up.
+/// Replaces `SHRINK_SLABS` as the limit per tick when a very large number of slabs is empty.
 const SHRINK_SLABS_MAX: u64 = 256;
 /// How often a resting cleaner looks for work.
 const CLEANER_TICK: Duration = Duration::from_secs(1);
-/// The same in simulations, which last only seconds.
+/// Replaces `CLEANER_TICK` in simulations, which last only seconds.
 const CLEANER_TICK_SIMULATED: Duration = Duration::from_millis(300);
-/// The most that the cleaner moves.
+/// Rate limit for the data that the cleaner moves to other blocks.
 const CLEANER_BYTES_PER_SECOND: u64 = 128 << 20;
 /// While guests are active, the cleaner pauses for this multiple of each step's duration, so it
 /// uses a sixteenth of the disk's time.
 const CLEANER_REST: u32 = 15;
-/// The longest such pause.
+/// Upper limit of the cleaner's pause after a step while guests are active.
 const CLEANER_REST_MAX: Duration = Duration::from_secs(10);
 /// A step counts as at least this long when the pause after it is calculated.
 const CLEANER_STEP_MIN: Duration = Duration::from_millis(1);
 
-/// Runs until dropped. The store notes its own errors, and stops the replica or the process.
+/// Frees blocks, resizes the pool and runs the cleaner, until dropped. Errors are not returned,
+/// because the store records them and stops the replica or the process itself.
 pub(crate) async fn run(store: Arc<ChunkStore>, jobs: Jobs) {
     tokio::join!(free_blocks(&store, &jobs), resize(&store, &jobs), clean(&store, &jobs));
 }

@@ -1,8 +1,8 @@
 //! Recovers from corruption in the metadata store that its parity cannot repair
 //! (`docs/internals/index-damage.md`).
 //!
-//! Such a store takes no more writes once a compaction has met the damage. The process then leaves
-//! the text file `damaged` and exits. The next start *rescues* the store: it copies all that is
+//! Once a compaction has hit the damage, RocksDB refuses all writes. The process then creates the
+//! text file `damaged` and exits. The next start *rescues* the store: it copies all that is
 //! readable into a new one. Invariant: the old store stays as it is until the new one is durable.
 
 use super::replica_tables::TABLE_REPLICA;
@@ -24,20 +24,22 @@ const FILE: &str = "damaged";
 /// scrub progress and catalog.
 const EXPENDABLE_TABLES: [u8; 4] = [TABLE_SLAB.number, 33, 35, 42];
 
-/// Who has requested a rescue. Only an operator may give up a whole replica.
+/// Who has requested a rescue of the metadata store. If a replica's whole index is unreadable, only
+/// an operator's rescue may discard that replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rescuer {
     Daemon,
     Operator,
 }
 
-/// Every possible table from `first` on. It enumerates numbers, so that a newly added table cannot
-/// be forgotten.
+/// All possible tables from `first` on. It enumerates table numbers instead of listing the known
+/// tables, so that a table added later cannot be forgotten.
 fn tables_from(first: Table) -> impl Iterator<Item = Table> {
     (first.number..=u8::MAX).map(|number| Table::new(number, "any"))
 }
 
-/// Whether the store is marked as damaged, or a start would meet damage. Blocks.
+/// Whether the metadata store must be rescued, because it is marked as damaged or because a table
+/// that startup reads is corrupt. Does blocking IO.
 pub(crate) fn needs_rescue(dir: &DataDir, meta: &dyn MetaStore) -> Result<bool> {
     let mut tables = tables_from(TABLE_COPYSET).filter(|table| table.number != TABLE_ROW.number);
     let read = tables.try_for_each(|table| {

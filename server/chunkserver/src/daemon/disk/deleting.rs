@@ -1,6 +1,8 @@
-//! Makes the checkpoints that free the data of deleted layers (`crate::store::deletion`).
+//! Runs the checkpoints that free the data of deleted layers, a little at a time
+//! (`crate::store::deletion`).
 //!
-//! Invariants: it takes one step at a time, and gives way to guests. It needs no leader.
+//! Invariants: only one step runs at a time, and the work slows down while guests are active. Each
+//! replica does this by itself, so it needs no Raft leader.
 
 use crate::store::{ChunkStore, Throttle};
 use ogee_jobs::Jobs;
@@ -13,7 +15,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// compacts one long deleted range more cheaply than many short ones.
 const STEPS_IN_TURN: usize = 128;
 
-/// Runs until dropped. The store notes its own errors, and stops the replica or the process.
+/// Frees the data of deleted layers until dropped. Errors are not returned, because the store
+/// records them and stops the replica or the process itself.
 pub(crate) async fn run(store: Arc<ChunkStore>, jobs: Jobs) {
     let throttle = Throttle::new(0);
     loop {

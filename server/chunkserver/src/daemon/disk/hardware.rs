@@ -121,8 +121,8 @@ fn life_left(row: &Value) -> Option<u64> {
     let value = row["value"].as_u64()?;
     let counts_down = match row["name"].as_str()? {
         "SSD_Life_Left" | "Percent_Lifetime_Remain" => true,
-        // This attribute counts down to 1. SandForce controllers use it for something else, which
-        // is always 0.
+        // This attribute counts down to 1. A value of 0 is ignored, because SandForce controllers
+        // use the attribute for something else, which is always 0.
         "Wear_Leveling_Count" => value > 0,
         // Accept only Intel's variant. WD's (id 230) counts up, and other vendors count writes
         // here.
@@ -133,7 +133,7 @@ fn life_left(row: &Value) -> Option<u64> {
 }
 
 fn add_smart(drive: &mut Drive, json: &Value) {
-    // sysfs has only 16 characters of an ATA drive's model.
+    // Prefer smartctl's model name, because sysfs truncates that of an ATA drive to 16 characters.
     if let Some(model) = json["model_name"].as_str().or(json["scsi_model_name"].as_str()) {
         model.clone_into(&mut drive.model);
     }
@@ -147,7 +147,8 @@ fn add_smart(drive: &mut Drive, json: &Value) {
         .or(json["scsi_percentage_used_endurance_indicator"].as_u64())
         .or_else(|| 100_u64.checked_sub(ata().find_map(life_left)?));
     let sectors = ata().filter(|row| BAD_SECTOR_ATTRIBUTES.iter().any(|id| row["id"] == *id));
-    // Some drives pack further numbers into the raw value. The text begins with the count.
+    // Parse the count from the start of the attribute's text, because some drives pack other
+    // numbers into the raw value too.
     let count = |row: &Value| row["raw"]["string"].as_str()?.split(' ').next()?.parse().ok();
     let is_only_hot = nvme["critical_warning"] == TOO_HOT;
     let health = DriveHealth {

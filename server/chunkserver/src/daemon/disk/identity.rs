@@ -91,7 +91,7 @@ struct IdentityGrant {
     /// Nonzero if the disk was restored from an older copy. The value is the high-water mark that
     /// the MDS remembers.
     older_than: u64,
-    /// Copysets whose replicas may be used although the disk is older.
+    /// If the disk is an older copy, the copysets whose replicas the MDS allows it to use anyway.
     accepted: Vec<u32>,
 }
 
@@ -107,7 +107,8 @@ fn kind_of(status: &tonic::Status) -> Option<MdsErrorKind> {
     MdsErrorKind::parse(status.metadata().get(ERROR_METADATA)?.to_str().ok()?)
 }
 
-/// Whether the configuration names another pool than that of the disk's replicas.
+/// Whether the MDS has refused the registration because the configured pool is not the pool of the
+/// replicas on this disk.
 fn is_wrong_pool(status: &tonic::Status) -> bool {
     kind_of(status) == Some(MdsErrorKind::InUse)
 }
@@ -258,15 +259,16 @@ impl Registration {
     }
 }
 
-/// The identity of a running process, and whether the MDS has confirmed it.
+/// The disk's identity as held by this running process, and whether the MDS has confirmed it.
 pub(crate) struct Identity {
     registration: Registration,
     high_water_mark: HighWaterMark,
-    /// The disk's high-water mark when this process started.
+    /// The disk's high-water mark (the number of log batches ever written) when this process
+    /// started.
     started: u64,
-    /// The MDS has validated the disk since this process started.
+    /// Whether the MDS has checked, since this process started, that the disk is not an older copy.
     is_seen: AtomicBool,
-    /// Why this process must exit.
+    /// Set when this process has lost the identity: the error with which it must exit.
     lost: Mutex<Option<DaemonError>>,
     ended: Notify,
 }
@@ -320,7 +322,8 @@ impl Identity {
         Request { high_water_mark, accept_older, ..self.registration.request.clone() }
     }
 
-    /// Persists the MDS's verdict on the disk. Must run before any replica opens.
+    /// Stores the MDS's verdict on whether this disk is an older copy, and quarantines its replicas
+    /// if it is. Must run before any replica opens.
     fn settle(&self, grant: &IdentityGrant) -> Result<(), StoreError> {
         let command = &self.registration.options.command;
         let used = grant.accepted.len();
@@ -357,25 +360,28 @@ impl Identity {
         }
     }
 
-    /// The high-water mark to report. It stays at the startup value until the MDS has validated
-    /// that value. If the MDS remembered a higher one, it would mistake the disk for an older copy.
+    /// The high-water mark to report to the MDS. Until the MDS has checked the value from startup,
+    /// only that value is reported. If the MDS first recorded a later, higher value, the check
+    /// would mistake this disk for an older copy.
     pub(crate) fn high_water_mark(&self) -> u64 {
         if self.is_seen.load(Ordering::Relaxed) { self.high_water_mark.now() } else { self.started }
     }
 
-    /// Called when the MDS knows this process. Registers again if its verdict never arrived.
+    /// Called when a reply shows that the MDS knows this process. If the MDS's check of the disk is
+    /// still outstanding, registers again to get its verdict.
     pub(crate) async fn is_known(&self, seen: Option<mds::MetadataVersion>) {
         if !self.is_seen.load(Ordering::Relaxed) {
             self.register_again(seen).await;
         }
     }
 
-    /// The MDS says that another process has the identity.
+    /// Makes this process exit, because the MDS says that another process holds the disk's
+    /// identity.
     pub(crate) fn lose(&self, holder: mds::Holder) {
         self.end(self.registration.held(holder));
     }
 
-    /// The MDS says that an operator has declared this chunkserver lost.
+    /// Makes this process exit, because an operator has declared this chunkserver lost.
     pub(crate) fn declared_lost(&self) {
         self.end(self.give_up());
     }
@@ -399,7 +405,8 @@ impl Identity {
     pub(crate) async fn register_again(&self, seen: Option<mds::MetadataVersion>) {
         match self.registration.ask(Request { seen, ..self.request() }).await {
             Ok(RegistrationReply::Granted(grant)) if grant.older_than > 0 => {
-                // The stale replicas are already serving. Quarantine them and exit.
+                // The MDS has found this disk to be an older copy, but its outdated replicas are
+                // already serving. Quarantine them for the next start, and exit.
                 let why = match self.high_water_mark.quarantine(grant.older_than, &[]) {
                     Ok(_) => self
                         .registration

@@ -27,9 +27,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 const TICK: Duration = Duration::from_millis(500);
-/// Every this many ticks, the probe writes to the disk. The other probes only call `statvfs`.
+/// The probe writes to the disk once in this many ticks. In the other ticks it only calls
+/// `statvfs`.
 const WRITE_PROBE_TICKS: u32 = 10;
-/// An unchanged report is repeated, because recovered metadata may lack it.
+/// The disk report is sent again after this time even if it is unchanged, because an MDS whose
+/// metadata was recovered may have lost it.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 const HARDWARE_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a failed process keeps trying to tell the MDS. It is long enough for an MDS election.
@@ -39,8 +41,8 @@ const STOP_REPORT_TIMEOUT: Duration = Duration::from_millis(300);
 /// For how many ticks each kind of operation has been waiting.
 #[derive(Debug, Clone, Copy, Default)]
 struct Waits {
-    /// Counts only while the log completes no flush either, so that a busy disk is not taken for a
-    /// hung one.
+    /// Ticks for which the probe has waited. They count only while the log completes no flush
+    /// either, so that a busy disk is not mistaken for a hung one.
     probe: u32,
     log: u32,
     read: u32,
@@ -52,11 +54,12 @@ impl Waits {
     /// A description of how the disk hangs, or `None` if no wait has reached its limit in seconds.
     fn hang(self) -> Option<&'static str> {
         [
-            // The limit is short, so that the MDS learns the cause before it misses the heartbeats.
+            // If the probe and the event loop are both stuck, use a short limit, so that the MDS
+            // learns the cause before it notices the missing heartbeats.
             (self.probe.min(self.event_loop), 4, "its file system does not answer"),
             (self.probe.max(self.log), 10, "it completes no write"),
             (self.read, 15, "some reads do not end"),
-            // The limit is long, because one flush may have gigabytes to write.
+            // Writes get a long limit, because a single flush may have gigabytes to write.
             (self.write, 60, "some writes do not end"),
             (self.event_loop, 15, "its process is stuck, most likely in a call to the disk"),
         ]
@@ -69,8 +72,8 @@ impl Waits {
 struct MonitorState {
     report: DiskReport,
     waits: Waits,
-    /// Set once the folder is known to belong to this chunkserver. No probe writes to it before
-    /// that.
+    /// The data directory's IO counters. They are set once the folder is known to belong to this
+    /// chunkserver, and the probe does not write to the folder before then.
     counters: Option<Arc<DataCounters>>,
     stopped_replicas: usize,
     probe_round: u64,
@@ -95,7 +98,7 @@ fn fault(kind: DiskFaultKind, text: impl Into<String>) -> DiskFault {
 }
 
 impl DiskMonitor {
-    /// `addr` is where the chunkserver listens.
+    /// Starts monitoring the disk at `path`. `addr` is the chunkserver's listening address.
     pub(crate) fn start(path: &Path, addr: SocketAddr, mds: &MdsChannel) -> io::Result<Arc<Self>> {
         let monitor = Arc::new(Self { path: path.to_owned(), ..Self::default() });
         monitor.state.lock().report.addr = addr.to_string();
@@ -119,7 +122,8 @@ impl DiskMonitor {
         Ok(monitor)
     }
 
-    /// Call it when the folder is locked and its superblock is read.
+    /// Tells the monitor which chunkserver owns the folder, which enables write probes. Call it
+    /// after locking the folder and reading its superblock.
     pub(crate) fn opened(&self, chunkserver: u32, incarnation: u64, counters: Arc<DataCounters>) {
         let location = (!sim::running()).then(|| self.locate());
         let mut state = self.state.lock();
@@ -165,10 +169,10 @@ impl DiskMonitor {
                 }
                 state.waits.hang().is_some()
             };
-            // Give the log a write to wait for. Raft leaders hand over when the log waits for the
-            // disk, but an idle log never waits. The MDS cannot move the leaders either, because a
-            // chunkserver must store the version of a heartbeat reply before it follows the orders
-            // in it.
+            // The disk hangs, so queue an empty log record. Raft leaders hand over when a log write
+            // is stuck, which never happens to an idle log. The MDS cannot move the leaders either,
+            // because a chunkserver follows the orders in a heartbeat reply only after it has
+            // written the reply's metadata version to this disk.
             if is_hung && let Some(&group) = wal.groups().first() {
                 wal.probe(group);
             }
@@ -191,7 +195,8 @@ impl DiskMonitor {
         self.state.lock().file_system
     }
 
-    /// Begins to report why the process ends. Only the first call counts. May block on the disk.
+    /// Starts sending the MDS the reason why this process is exiting. Only the first call has an
+    /// effect. May block on the disk.
     pub(crate) fn end(&self, error: Option<&DaemonError>) {
         if sim::running() || self.state.lock().has_ended {
             return;
@@ -211,7 +216,7 @@ impl DiskMonitor {
         if self.state.lock().report.fault.is_some() {
             let is_news = error.is_some_and(|error| error.kind != DaemonErrorKind::DeclaredLost);
             let limit = if is_news { FAILURE_REPORT_TIMEOUT } else { STOP_REPORT_TIMEOUT };
-            // If this times out, the next start reports the fault.
+            // Ignore a timeout, because the next start reports the fault again.
             let _ = tokio::time::timeout(limit, self.delivered.notified()).await;
         }
     }
@@ -274,7 +279,7 @@ async fn send_reports(monitor: &Weak<DiskMonitor>, mds: &MdsChannel) -> Option<(
     }
 }
 
-/// The monitor, unless its process is ending.
+/// Returns the monitor, or `None` if it was dropped or the process is exiting.
 fn if_running(monitor: &Weak<DiskMonitor>) -> Option<Arc<DiskMonitor>> {
     monitor.upgrade().filter(|monitor| !monitor.state.lock().has_ended)
 }

@@ -19,19 +19,23 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Numbers of 8 bytes, little endian, by name.
+/// Stores the keys `RAISED` and `UNSEEN`. Each value is a little-endian u64.
 const TABLE_HIGH_WATER_MARK: Table = Table::new(41, "high_water_mark");
-/// Offset added to the log's batch count.
+/// Key of the offset that is added to the log's batch count to give the high-water mark.
 const RAISED: &[u8] = b"raised";
-/// The count at which the disk started without the MDS.
+/// Key of the high-water mark at a start that the MDS has not checked yet, because it was
+/// unreachable.
 const UNSEEN: &[u8] = b"unseen";
-/// An older copy continues this far above the known count. The original disk may have counted
-/// further after its last heartbeat, and must look older if it returns.
+/// When a disk is found to be an older copy, its high-water mark is raised this far above the value
+/// that the MDS knows. The original disk may have counted further after its last heartbeat, and
+/// must still look older than this disk if it ever returns.
 const LEAP: u64 = 1 << 32;
-/// More rows than a chunkserver may ever have.
+/// Limit for scans of the replica tables. It exceeds the number of replicas that a chunkserver can
+/// have, so no scan is cut short.
 const ROWS_MAX: usize = 65_536;
 
-/// The disk's high-water mark.
+/// The disk's high-water mark: a count of the log batches ever written. It only grows, so a lower
+/// value than the MDS remembers reveals a disk restored from an older copy.
 pub(crate) struct HighWaterMark {
     meta: Arc<dyn MetaStore>,
     wal: Wal,
@@ -54,7 +58,8 @@ impl HighWaterMark {
         self.raised.load(Ordering::Relaxed) + self.wal.durable_batches()
     }
 
-    /// The count at the first start that the MDS has not validated. Call before any replica opens.
+    /// The high-water mark for the MDS to check: the value at the earliest start that it has not
+    /// checked yet. Call this before any replica opens.
     pub(crate) fn at_start(&self) -> Result<u64, StoreError> {
         Ok(number(&*self.meta, UNSEEN)?.unwrap_or(u64::MAX).min(self.now()))
     }

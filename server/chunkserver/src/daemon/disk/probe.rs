@@ -23,18 +23,20 @@ const DRIVE_ERRORS: [i32; 7] = {
     use libc::{EBADMSG, EIO, ENODEV, ENOTCONN, ENXIO, EROFS, EUCLEAN};
     [EIO, EROFS, ENXIO, ENODEV, ENOTCONN, EUCLEAN, EBADMSG]
 };
-/// Foreign files are reported only above `1 / OTHERS_SHARE` of the file system. Less than that may
-/// be the file system's own overhead.
+/// Files that are not Ogee's are reported only if they use more than `1 / OTHERS_SHARE` of the file
+/// system, because a smaller amount may be the file system's own overhead.
 const OTHERS_SHARE: u64 = 20;
-/// With fewer free inodes, the file system counts as out of inodes. This is more than releasing the
-/// ballast frees.
+/// With fewer free inodes than this, the file system is reported as out of inodes. The limit
+/// exceeds the number of inodes that deleting the ballast frees, so that deleting it does not hide
+/// the shortage.
 const FREE_INODES_MIN: u64 = 100;
 
 pub(super) fn is_drive_error(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|number| DRIVE_ERRORS.contains(&number))
 }
 
-/// Writes a page to the device. It goes to the lock file, which nobody reads.
+/// Tests the device by writing and flushing one page. The page goes to the lock file, whose content
+/// is never read.
 pub(super) fn write(data_dir: &Path) -> io::Result<()> {
     let mut file = File::options().write(true).open(data_dir.join(LOCK_NAME))?;
     file.write_all(&[0; PAGE])?;
@@ -74,12 +76,13 @@ pub(super) fn diagnose(data_dir: &Path, error: &DaemonError) -> Option<DiskFault
     }
     let mut text = with_causes(error);
     let is_gone = causes().any(|e| e.downcast_ref() == Some(&DaemonErrorReason::DirectoryGone));
-    // A running process reports a file that cannot be looked up as missing. Check whether the real
-    // cause is a drive error.
+    // The periodic check of the data directory treats any file that it cannot look up as missing.
+    // Open the lock file to find out whether the real cause is a drive error.
     if let Some(error) = File::open(data_dir.join(LOCK_NAME)).err().filter(is_drive_error) {
         text = format!("open {}: {error}", data_dir.display());
     }
-    // RocksDB and the store pass on only the text of an error.
+    // RocksDB and the chunk store keep only the text of an error, not its number, so search the
+    // text for the message of each errno.
     let mentions = |number| {
         let message = io::Error::from_raw_os_error(number).to_string();
         message.split(" (").next().is_some_and(|words| text.contains(words))

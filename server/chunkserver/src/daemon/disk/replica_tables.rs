@@ -9,7 +9,9 @@ pub(crate) const TABLE_REPLICA: Table = Table::new(32, "replica");
 pub(crate) const TABLE_DROPPING: Table = Table::new(34, "dropping");
 /// Copysets that are being salvaged: key as in [`TABLE_REPLICA`], value empty or [`ALONE`].
 pub(crate) const TABLE_SALVAGING: Table = Table::new(43, "salvaging");
-/// A value in `TABLE_SALVAGING`: the replica has yet to make itself the only member of its group.
+/// The value in `TABLE_SALVAGING` for a surviving replica that still has to make itself the only
+/// member of its Raft group.
 pub(crate) const ALONE: &[u8] = &[1];
-/// Replicas that are not to be opened, rows as in [`TABLE_REPLICA`].
+/// Replicas that must not be opened, because the disk is an older copy or was declared lost. The
+/// rows have the format of [`TABLE_REPLICA`].
 pub(crate) const TABLE_QUARANTINED: Table = Table::new(40, "quarantined");

@@ -11,10 +11,10 @@
 //! | 60 | 4 | CRC32C of bytes 0 to 59 |
 //!
 //! Invariants: the uuid is written before asking the MDS for an id, so a retry after a crash gets
-//! the same id. A directory with files but no superblock is refused. Such a disk can only return
-//! empty, as a new chunkserver (INV: a replica id is never reused). The id is written once the log
-//! and the metadata store exist. So if a folder has an id but lacks the log or the metadata store,
-//! that part was lost.
+//! the same id. A directory with files but no superblock is refused. Such a disk must be emptied
+//! and rejoin as a new chunkserver, because a replica id is never reused. The id is written once
+//! the log and the metadata store exist. So if a folder has an id but lacks the log or the metadata
+//! store, that part was lost.
 
 use crate::daemon::error::{Cause, DaemonErrorKind, DaemonErrorReason, Result};
 use crate::store::BLOCKS_FOLDER;
@@ -32,7 +32,7 @@ const BYTES: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Superblock {
-    /// Given by the MDS; 0 until then.
+    /// The chunkserver id that the MDS has assigned, or 0 before it has.
     pub(crate) id: ChunkserverId,
     /// Generated randomly at the first start.
     pub(crate) uuid: [u8; 16],

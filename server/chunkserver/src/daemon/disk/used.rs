@@ -44,21 +44,23 @@ impl DiskPlacement {
     }
 }
 
-/// To whom a data directory belongs, as far as its files can be read.
+/// The cluster and chunkserver that a data directory belongs to. A field is empty if the file that
+/// holds it cannot be read.
 #[derive(Debug)]
 pub struct UsedDisk {
     /// The id of its cluster.
     pub cluster: Option<[u8; 16]>,
-    /// The MDS nodes that it has last heard of.
+    /// The addresses of the MDS nodes that its chunkserver last knew.
     pub mds: Vec<Address>,
     /// The id of its chunkserver.
     pub id: Option<u32>,
-    /// Where it has last served.
+    /// The host, zone and pool in which the disk last served.
     pub placement: Option<DiskPlacement>,
 }
 
 impl UsedDisk {
-    /// `None` if the directory is empty or missing. Does not lock or change it.
+    /// Reads what a data directory records about its owner, without locking or changing it. Returns
+    /// `None` if the directory is empty or missing.
     pub fn peek(data_dir: &Path) -> Option<Self> {
         if DataDir::is_vacant(data_dir) {
             return None;

@@ -1,7 +1,7 @@
 //! Keeps the report of bad pages ready for the heartbeat, which must not wait for the disk.
 //!
-//! Invariant: the first heartbeat already carries the report, so that a restart does not briefly
-//! make the status OK.
+//! Invariant: the first heartbeat already carries the report, so that `ogee status` does not
+//! briefly hide the bad pages after a restart.
 
 use crate::daemon::replicas::copysets::Copysets;
 use crate::store::bad_pages;
@@ -14,8 +14,8 @@ use tokio::sync::Notify;
 
 /// Pause between two reports.
 const PAUSE: Duration = Duration::from_millis(500);
-/// The pause is this many times as long as building the report took, within `PAUSE` and
-/// `PAUSE_MAX`.
+/// The pause after building a report is this multiple of the time that building it took, but at
+/// least `PAUSE` and at most `PAUSE_MAX`.
 const SHARE: u32 = 20;
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
@@ -27,7 +27,7 @@ impl BadRows {
         self.0.lock().clone()
     }
 
-    /// Makes a new report. Returns whether it differs.
+    /// Rebuilds the report of bad pages, and returns whether it has changed.
     pub(crate) async fn refresh(&self, copysets: &Copysets) -> bool {
         let _step = copysets.jobs.begin("bad-pages");
         let running = copysets.all().into_iter().filter(|hosted| !hosted.has_failed());

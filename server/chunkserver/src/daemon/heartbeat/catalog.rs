@@ -22,7 +22,8 @@ use std::sync::Arc;
 const TABLE_CATALOG: Table = Table::new(42, "catalog");
 const PIECE_BYTES_MIN: usize = 2 << 10;
 const PIECE_BYTES_MAX: usize = 64 << 10;
-/// A piece ends where this many bits of the rolling hash are zero: after 8 KiB on average.
+/// A piece ends where the top `CUT_BITS` bits of the rolling hash are zero, which happens once in
+/// 8 KiB on average. The search starts after `PIECE_BYTES_MIN`, so pieces average about 10 KiB.
 const CUT_BITS: u32 = 13;
 
 pub(super) struct Catalog {
@@ -62,8 +63,8 @@ impl Catalog {
         }
         while !bytes.is_empty() {
             let (piece, rest) = bytes.split_at(first_cut(bytes));
-            // Another build may hash differently, which only means that it writes all pieces once
-            // more.
+            // `DefaultHasher` may change between builds. That is harmless, because a new build then
+            // just writes all pieces once more under new keys.
             let mut hasher = DefaultHasher::new();
             hasher.write(piece);
             let key = hasher.finish().to_be_bytes();
@@ -82,7 +83,8 @@ impl Catalog {
     }
 }
 
-/// Length of the first piece, by a gear hash: each cut depends on the 64 bytes before it.
+/// Returns the length of the first piece of `bytes`. A rolling (gear) hash of the preceding 64
+/// bytes chooses the cut, so an insertion changes only the pieces around it.
 fn first_cut(bytes: &[u8]) -> usize {
     let mut hash = 0_u64;
     let end = bytes.len().min(PIECE_BYTES_MAX);

@@ -71,7 +71,8 @@ pub(crate) struct Control {
     pub(crate) addresses: Arc<PeerAddresses>,
     pub(crate) wake: Arc<Notify>,
     pub(crate) witness: Arc<MetadataWitness>,
-    /// A report to a metadata recovery is running.
+    /// Whether this chunkserver is currently sending its report for a recovery of the MDS's
+    /// metadata.
     pub(crate) reporting: AtomicBool,
     /// The cluster's metrics are switched on.
     pub(crate) has_metrics: AtomicBool,
@@ -172,8 +173,8 @@ impl Control {
         for order in &reply.hand_over {
             let copyset = CopysetId(order.copyset);
             let heir = ReplicaId(order.replica);
-            // Check that the new leader answers, because the MDS takes seconds to notice that a
-            // replica hangs.
+            // Hand over only if the intended leader is answering us. The MDS takes seconds to
+            // notice that a replica hangs, so its order may name such a replica.
             let may_hand_over = |h: &HostedReplica| h.group.is_leader() && h.group.hears(heir);
             if let Some(hosted) = self.copysets.get(copyset).filter(may_hand_over) {
                 tracing::info!(%copyset, to = %heir, "transferring leadership");
@@ -248,13 +249,14 @@ impl Control {
     fn request(&self) -> mds::HeartbeatRequest {
         let usage = self.store.disk_usage();
         let (total, free) = usage.as_ref().map_or((0, 0), |u| (u.total_bytes, u.free_bytes));
-        // A full disk must also regain the space of its released ballast before anything counts as
-        // free.
+        // If the ballast files were deleted to make room, the space to recreate them must be freed
+        // too before the disk has any free space. So add it to the bytes that are lacking.
         let owed = if free == 0 { self.dir.withheld_bytes() } else { 0 };
         let capacity = self.capacity_bytes.unwrap_or(total);
         let mut file_system = self.monitor.file_system();
         if self.capacity_bytes.is_some() {
-            // The operator has divided the file system, so the MDS must not divide it again.
+            // The MDS splits a file system's size among the chunkservers that report the same id.
+            // With a configured capacity the operator has already done that, so report no id.
             file_system.id = 0;
         }
         let disk_error = match (&usage, self.copysets.stopped()) {
@@ -285,8 +287,8 @@ impl Control {
             protocol: u32::from(PROTOCOL_MAX),
             full: self.refresh_space() == SpaceState::Full,
             lacking_bytes: match self.copysets.is_dropping() {
-                // A replica is being deleted and will free space, so the MDS must not purge the
-                // trash.
+                // Report no shortage while a replica is being deleted. The deletion will free
+                // space, and the MDS would otherwise purge volumes from the trash needlessly.
                 true => 0,
                 false => self.store.lacking_bytes(free).saturating_add(owed),
             },
@@ -316,7 +318,8 @@ impl Control {
         }
     }
 
-    /// Starts a task in every copyset that is led here and has not started it yet.
+    /// Starts a layer task in each of its copysets that this process leads, unless it is already
+    /// running there.
     fn start(self: &Arc<Self>, task: &mds::LayerTask) {
         let Some(work) = LayerWork::of(task) else {
             tracing::error!(
@@ -376,8 +379,8 @@ impl Control {
         let copyset = hosted.copyset.0;
         let step =
             self.copysets.jobs.begin_on("layer-tasks", format!("task {task} in copyset {copyset}"));
-        // Blame the task only if the copyset works. A missing leader or quorum is reported
-        // separately.
+        // Record a failure of the task only if this replica leads and has a quorum. Otherwise the
+        // copyset itself is the problem, and that is reported separately.
         if outcome == CopyOutcome::Broken && hosted.group.is_leader() && hosted.group.has_quorum() {
             step.fail(&"the copyset does not finish it");
         }
@@ -406,7 +409,8 @@ fn command_of(task: &mds::LayerTask) -> Option<Command> {
         Kind::Seal(seq) => Command::Seal(SealHeader { layer, seq: VolumeSeq(*seq) }),
         Kind::MarkFilled(_) => Command::MarkFilled(layer),
         Kind::DropLayer(_) => Command::DropLayers(layer..=layer),
-        // These take many commands and are handled earlier. Only an invalid flatten gets here.
+        // Flattens and merges need many commands, so the caller has already handled them. Only an
+        // invalid flatten gets here.
         Kind::Flatten(_) | Kind::DropVersion(_) => return None,
     })
 }

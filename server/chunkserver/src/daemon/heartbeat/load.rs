@@ -22,7 +22,7 @@ impl LoadMeter {
         Arc::new(Self { started: clock::now(), wal, lag: Mutex::default() })
     }
 
-    /// Must run on the loop that serves clients.
+    /// Measures how late the event loop's timers fire. Must run on the loop that serves clients.
     pub(crate) async fn run(self: Arc<Self>) {
         // Simulated timers are never late.
         if !sim::running() {

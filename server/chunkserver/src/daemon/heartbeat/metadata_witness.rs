@@ -32,7 +32,8 @@ const VERSION_BYTES: usize = 8 + 8 + 16 + 8 + 4;
 /// Maximum size of a copy, more than any cluster needs.
 const COPY_BYTES_MAX: u64 = 16 << 30;
 
-/// Magic, lead, tag, revision, CRC32C; integers little-endian.
+/// Encodes the content of the `metadata-version` file: a magic number, the version's `lead`, `tag`
+/// and `revision`, and a CRC32C. Integers are little-endian.
 fn encode_version(version: &mds::MetadataVersion) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
     out.extend_from_slice(&version.lead.to_le_bytes());
@@ -69,7 +70,8 @@ pub(crate) struct MetadataWitness {
     dir: DataDir,
     known: Mutex<MetadataVersions>,
     fetching: AtomicBool,
-    /// `None` until the store is open.
+    /// The second copy of the metadata, kept in the metadata store. `None` until that store is
+    /// open.
     catalog: Arc<Mutex<Option<Catalog>>>,
 }
 
@@ -96,7 +98,8 @@ impl MetadataWitness {
         Ok(Arc::new(Self { dir, known, fetching: AtomicBool::new(false), catalog: Arc::default() }))
     }
 
-    /// Opens the catalog in `meta`. If it does not match the copy, the copy is fetched again.
+    /// Opens the catalog in `meta`. If its version differs from that of the `metadata-copy` file,
+    /// the metadata is fetched from the MDS again.
     pub(crate) fn keep_catalog_in(&self, meta: Arc<dyn MetaStore>) {
         let mut catalog = Catalog::new(meta);
         let version = catalog
@@ -127,8 +130,8 @@ impl MetadataWitness {
             ogee_common::sim::spawn_blocking(move || dir.write_small(VERSION_FILE, &bytes)).await;
         match written.map_err(|e| Status::unavailable(e.to_string()))? {
             Ok(()) => self.known.lock().seen = Some(version.clone()),
-            // Follow the reply anyway, because it may carry orders that free space. Other
-            // chunkservers keep the version.
+            // Act on the MDS's reply even though its version could not be saved, because the reply
+            // may carry orders that free space. Other chunkservers still record the version.
             Err(error) if error.kind() == DiskErrorKind::NoSpace => {
                 tracing::warn!(%error, "the disk has no room to save the metadata version; will retry with the next heartbeat");
             }

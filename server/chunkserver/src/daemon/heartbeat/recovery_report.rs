@@ -17,10 +17,11 @@ use tonic::Status;
 const MESSAGE_BYTES: usize = 1 << 20;
 /// Approximate size of a layer's fixed fields.
 const LAYER_BYTES: usize = 64;
-/// Maximum size of an ancestor or a span of seqs.
+/// Upper estimate of the encoded bytes of one ancestor or one span of seqs, used to split the
+/// report into messages.
 const PAIR_BYTES: usize = 24;
-/// How long to wait for a quorum, without which a replica never catches up. Well below the timeout
-/// of `ogee admin mds recover`.
+/// How long a report waits for a copyset without a quorum, whose replica cannot catch up. It is
+/// well below the timeout of `ogee admin mds recover`.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(20);
 const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 
@@ -87,7 +88,8 @@ impl Control {
         for hosted in self.copysets.all() {
             let log_end = || hosted.group.log_end().map_or(0, |end| end.index);
             let goal = log_end();
-            // A new leader may shorten the log.
+            // Check the end of the log again each time, because a new leader may truncate it below
+            // `goal`, which would then never be reached.
             while hosted.group.applied_index() < goal.min(log_end()) {
                 if hosted.group.has_quorum() {
                     quorum_seen = clock::now();

@@ -20,7 +20,8 @@ impl Control {
     pub(super) fn start_salvage(self: &Arc<Self>, order: &mds::Salvage) {
         let Some(hosted) = self.copysets.get(CopysetId(order.copyset)) else { return };
         let task = order.task;
-        // Replicas with lower ids belong to the group that was given up.
+        // A replica with an id below `successor` belongs to the old Raft group that the salvage
+        // replaces, so it must not run the task.
         if hosted.replica.0 >= order.successor && self.begin_task(&hosted, task) {
             let this = self.clone();
             tokio::spawn(async move {
@@ -92,9 +93,9 @@ impl Control {
     }
 }
 
-/// Cuts a flatten's ancestry off at a restored clone that may have lost pages. Otherwise the
-/// flatten would fill those pages with the parent's data. Returns whether anything is left of the
-/// task.
+/// Removes from a flatten's ancestry everything beyond a restored clone that may have lost pages.
+/// Otherwise the flatten would fill the lost pages with the parent's data, which is wrong for them.
+/// Returns whether the task still has anything to do.
 fn stop_at_origin(task: &mut mds::LayerTask, unfilled: &[mds::FilledLayer]) -> bool {
     let Some(mds::layer_task::Kind::Flatten(flatten)) = &mut task.kind else { return true };
     let Some(filled) = unfilled.iter().find(|filled| filled.layer == task.layer) else {
@@ -106,8 +107,9 @@ fn stop_at_origin(task: &mut mds::LayerTask, unfilled: &[mds::FilledLayer]) -> b
     filled.origin != task.layer
 }
 
-/// Marks the missing pages of restored and imported layers as lost, if the copyset no longer knows
-/// that they were filled. This must run after the flattens, and before the origins are deleted.
+/// Marks the missing pages of restored and imported layers as lost, if the copyset has lost the
+/// entry that recorded the end of the restore or import. Otherwise those pages would silently read
+/// as zeros. This must run after the flattens, and before the origin layers are deleted.
 async fn mark_unfilled(
     hosted: &HostedReplica,
     term: Term,

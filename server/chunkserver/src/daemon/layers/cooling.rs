@@ -1,4 +1,5 @@
-//! Moves the cold marks of the copysets that are led here, if their pool is compressed.
+//! In a pool with compression, decides which pages are *cold* and may be compressed. The leader of
+//! each copyset does so by periodically proposing a *cold mark* entry.
 //!
 //! Each mark records the current log index, and the next mark declares everything up to that index
 //! cold. So a page becomes cold one to two intervals after its last write, and no replica needs to

@@ -25,10 +25,11 @@ use std::time::Duration;
 
 /// Delay before retrying on a replica that is out of space.
 const PAUSE: Duration = Duration::from_secs(1);
-/// Timeout of a proposal. Copysets take turns, so one that hangs would block all others. The entry
-/// is harmless if it is applied later.
+/// Timeout of one proposal. Copysets are processed one at a time, so without it a stuck copyset
+/// would block all others. A proposal that times out is harmless if it is still applied later.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Merging a chunk rewrites its rows. It counts as copying this many pages.
+/// For the rate limit, merging one chunk counts as copying this many pages. A merge copies no data,
+/// but it rewrites the chunk's metadata rows.
 const MERGE_COST_PAGES: usize = 16;
 /// The number of merges proposed together, so that they share one round trip and one flush. A
 /// mirror needs a merge for each changed chunk in every sync. A larger batch would delay the guest
@@ -48,7 +49,7 @@ pub(crate) struct Copying {
     pub(crate) merges: tokio::sync::Mutex<()>,
     /// The (task, copyset) pairs in the last heartbeat reply.
     ordered: Mutex<HashSet<(u64, u32)>>,
-    /// The tasks among them that are salvages.
+    /// The ids of the ordered tasks that are salvages, which are exempt from the rate limit.
     salvages: Mutex<HashSet<u64>>,
 }
 
@@ -116,8 +117,8 @@ impl Copying {
         if self.is_salvage(task) { None } else { Some(self.flattens.lock().await) }
     }
 
-    /// Releases the turn while `must_wait` holds, so that flattens in copysets with free space can
-    /// run.
+    /// Waits while `must_wait` is true. Meanwhile it releases the lock that allows one flatten at a
+    /// time, so that flattens in copysets with free space can run.
     async fn pause_while<'a>(
         &'a self,
         task: u64,
@@ -155,10 +156,12 @@ impl Copying {
     ) -> CopyOutcome {
         let mut turn = self.turn_to_flatten(task).await;
         let goes_on = || self.goes_on(hosted, task);
-        // This fails for a deleted layer, and the MDS then withdraws the order.
+        // Proposing fails if the layer has been deleted. The task is then retried until the MDS
+        // withdraws it.
         let propose =
             |chunk, row, pages| proposed(hosted, Command::Flatten(order.header(chunk, row, pages)));
-        // Once this empty entry is applied, all earlier ones are too, and the ancestors are sealed.
+        // Start with an entry that copies nothing. Once it is applied here, all earlier entries are
+        // too, and the ancestors accept no more writes, so the list of rows to copy is complete.
         if !goes_on() || !propose(ChunkIndex(0), 0, PageSet::EMPTY).await {
             return CopyOutcome::Broken;
         }
@@ -196,7 +199,8 @@ impl Copying {
         if !goes_on() || !has_applied_all(hosted).await {
             return CopyOutcome::Broken;
         }
-        // First make the deleted snapshot unreadable, even if there is nothing to merge.
+        // First record the order in the copyset, which makes it refuse reads of the deleted
+        // snapshot. This is needed even if there is no data to merge.
         if !hosted.store.is_merged(order)
             && !proposed(hosted, Command::Merge(announcement(order))).await
         {
@@ -218,7 +222,8 @@ impl Copying {
         CopyOutcome::Done
     }
 
-    /// Frees all versions after the last snapshot of a layer that is no longer a head.
+    /// Frees the data that was written to a layer after its last remaining snapshot. This applies
+    /// to a layer that is no longer a volume's head, so nothing can read that data.
     async fn free_behind(
         &self,
         hosted: &HostedReplica,
@@ -234,7 +239,8 @@ impl Copying {
         CopyOutcome::Done
     }
 
-    /// The pages of a row that need copying, once there is room for them.
+    /// Returns the pages of a row that the flatten must copy. Waits first if the copyset lacks
+    /// space.
     async fn pages<'a>(
         &'a self,
         hosted: &HostedReplica,

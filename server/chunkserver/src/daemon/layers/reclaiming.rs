@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::MutexGuard;
 
-/// Interval between sweeps. Bounds the cost for a guest that keeps hiding pages by writing.
+/// Interval between sweeps. It limits the background work that a guest can cause by constantly
+/// overwriting pages of older versions.
 const POLL_INTERVAL: Duration = Duration::from_secs(20);
 /// Bytes charged to the throttle per chunk, for reading and writing its rows.
 const CHUNK_COST_BYTES: usize = 64 << 10;
@@ -34,8 +35,8 @@ async fn sweep(copysets: &Copysets, hosted: &HostedReplica, copying: &Copying) {
     let mut goes_on = true;
     for at in hosted.store.take_unswept().await {
         if goes_on {
-            // Take the lock before the step begins, so that waiting for a long merge does not make
-            // the job look stuck.
+            // Take the lock before telling the job monitor that a step has begun. Otherwise waiting
+            // for a long merge would be reported as a stuck job.
             let turn = copying.merges.lock().await;
             let step = copysets.step("reclaim", hosted.copyset).may_take(LONG_STEP);
             goes_on = free(&turn, hosted, copying, at).await;

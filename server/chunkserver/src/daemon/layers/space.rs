@@ -16,14 +16,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Pause between two counts.
+/// Minimum pause between two measurements of disk usage.
 const PAUSE: Duration = Duration::from_secs(10);
-/// The pause is at least this many times as long as the count took.
+/// The pause after a measurement is at least this multiple of its duration, so measuring takes at
+/// most 2 % of the time.
 const SHARE: u32 = 50;
-/// The time after which a count is considered stuck. It is long because the first count reads the
-/// whole index, and yields to guests.
+/// A measurement that takes longer than this is reported as stuck. The limit is high because the
+/// first measurement reads the whole index, and yields to guests.
 const COUNT_TIME_MAX: Duration = Duration::from_hours(6);
-/// Clear the cache after this many counts: it may stem from an earlier replica of the copyset.
+/// The cached results are dropped once in this many measurements, because they may describe an
+/// earlier replica of the same copyset.
 const CACHED_COUNTS_MAX: u32 = 100;
 /// One in this many heartbeats carries the report, so that a new MDS leader gets it soon.
 const HEARTBEATS: usize = 5;
@@ -36,12 +38,13 @@ const LAYERS_PER_PART: usize = 20_000;
 pub(crate) struct Space {
     last: Mutex<Option<mds::SpaceReport>>,
     questions: Mutex<SpaceQuestions>,
-    /// What each of the next heartbeats carries.
+    /// One item for each of the next heartbeats: a part of the report, or `None` if that heartbeat
+    /// carries none.
     queue: Mutex<VecDeque<Option<mds::SpaceReport>>>,
 }
 
 impl Space {
-    /// Replaces the questions that the next counts answer.
+    /// Sets the snapshots whose space usage the MDS wants included in the next measurements.
     pub(crate) fn ask(&self, mut list: Vec<mds::SpaceQuestion>) {
         list.sort_by_key(|question| (question.layer, question.seq));
         let layers = list.chunk_by(|a, b| a.layer == b.layer);
@@ -69,7 +72,7 @@ impl Space {
         queue.pop_front()?
     }
 
-    /// Counts until dropped.
+    /// Measures disk usage periodically, until dropped.
     pub(crate) async fn run(
         self: Arc<Self>,
         dir: DataDir,
@@ -127,7 +130,8 @@ async fn count(
     }
     caches.retain(|id, _| all.iter().any(|hosted| hosted.copyset == *id));
     for hosted in all {
-        // Look before counting, so that the count includes all savings of a finished pass.
+        // Read the state of compression before measuring. If we report a compression pass as
+        // finished, the measured sizes must include everything that it saved.
         let pass = hosted.store.cold_mark().pass;
         let is_compressing = hosted.store.awaits_compression();
         let cache = caches.entry(hosted.copyset).or_default();

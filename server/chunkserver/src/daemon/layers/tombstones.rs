@@ -14,19 +14,22 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// Pause between two pages.
+/// Pause between two requests for a page of the MDS's list of deleted layers.
 const PAUSE: Duration = Duration::from_secs(2);
-/// Time for the entries of one page. A copyset without a majority must not hold up the others.
+/// Time limit for proposing the tombstone merges for one page of the list, so that a copyset
+/// without a majority cannot hold up the others.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct TombstoneMerger {
-    /// The id at which the wanted page begins, and where to deliver it.
+    /// The pending request for a page of the list of deleted layers: the layer id at which the page
+    /// starts, and the channel that receives it.
     wanted: Mutex<Option<(u64, oneshot::Sender<mds::DeletedLayers>)>>,
 }
 
 impl TombstoneMerger {
-    /// What the next heartbeat should ask for.
+    /// The layer id from which the next heartbeat should request the list of deleted layers, if a
+    /// page is wanted.
     pub(crate) fn wanted(&self) -> Option<u64> {
         self.wanted.lock().as_ref().map(|(from, _)| *from)
     }
@@ -50,7 +53,8 @@ impl TombstoneMerger {
             let mut led = copysets.all();
             led.retain(|hosted| hosted.group.is_leader());
             let merges = join_all(led.iter().map(|hosted| merge(hosted, &page.spans)));
-            // After a timeout, the next cycle does what is left.
+            // Ignore a timeout, because the next cycle through the list merges the remaining
+            // tombstones.
             let _ = tokio::time::timeout(PAGE_TIMEOUT, merges).await;
             from = page.next;
         }

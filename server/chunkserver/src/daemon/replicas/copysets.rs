@@ -51,7 +51,8 @@ const CREATE_BUDGET: std::time::Duration = std::time::Duration::from_secs(1);
 /// The time after which a replica's deletion counts as stuck. Deleting a large, scattered replica
 /// while guests are active can take hours.
 const DELETION_TIME_MAX: std::time::Duration = std::time::Duration::from_hours(6);
-/// More rows than a chunkserver may ever have.
+/// Limit for scans of the replica tables. It exceeds the number of replicas that a chunkserver can
+/// have, so no scan is cut short.
 const ROWS_MAX: usize = 65_536;
 
 #[derive(Clone)]
@@ -60,8 +61,8 @@ pub(crate) struct HostedReplica {
     pub(crate) replica: ReplicaId,
     pub(crate) group: RaftGroup,
     pub(crate) store: Arc<CopysetStore>,
-    /// The `conf_epoch` of the last move order. Reports carry it, so that the MDS knows that they
-    /// were made after that order.
+    /// The `conf_epoch` of the last move order for this copyset. Membership reports include it, so
+    /// that the MDS can tell whether a report was made before or after its order.
     pub(crate) ordered_at: Arc<AtomicU64>,
 }
 
@@ -90,7 +91,8 @@ struct BrokenReplica {
     remains: Option<Remains>,
 }
 
-/// The pages of a broken replica, from which others can still repair theirs.
+/// The store of a broken replica. It stays open for fetches, so that other replicas can still
+/// repair their pages from it.
 struct Remains {
     store: Arc<CopysetStore>,
     _fetch: Arc<dyn FetchHandler>,
@@ -101,13 +103,14 @@ struct Remains {
 #[derive(Default)]
 struct Replicas {
     open: BTreeMap<CopysetId, HostedReplica>,
-    /// Initialised replicas, which may be reported.
+    /// The copysets whose replicas have an initialised Raft group. Only these are reported to the
+    /// MDS.
     ready: HashSet<CopysetId>,
-    /// On the disk, but could not be opened.
+    /// Replicas that are on the disk but could not be opened.
     broken: BTreeMap<CopysetId, BrokenReplica>,
-    /// Listed by the MDS as existing, but not here.
+    /// Replicas that the MDS believes to be on this disk, but that are missing.
     lost: HashMap<CopysetId, ReplicaId>,
-    /// Being deleted, or opened again under a new id.
+    /// Copysets whose replica is being deleted, or is being reopened under a new id for a salvage.
     dropping: HashSet<CopysetId>,
     /// Copysets that are being salvaged, and so refuse clients.
     salvaging: HashSet<CopysetId>,
@@ -115,8 +118,9 @@ struct Replicas {
 }
 
 impl Replicas {
-    /// The store of a replica from which others could repair pages, with the members that share its
-    /// history. `None` if it is empty, not loaded or diverged.
+    /// Returns the store of a local replica that others could still repair pages from, and the
+    /// members of its Raft group. Returns `None` if the replica is empty, is not loaded, or has
+    /// diverged from its group.
     fn donor(&self, copyset: CopysetId, id: ReplicaId) -> Option<(Arc<CopysetStore>, Members)> {
         let (store, group) = match self.open.get(&copyset) {
             Some(h) if h.replica != id || h.group.log_divergence().is_some() => return None,
@@ -221,7 +225,8 @@ impl Copysets {
         let broken = table.broken.iter().map(|(id, b)| failed(id, b.replica, &b.why));
         let lost =
             table.lost.iter().map(|(id, replica)| failed(id, *replica, "missing from the disk"));
-        // The leader reports followers that lost entries, since they cannot tell themselves.
+        // A follower that has lost acknowledged entries cannot detect that itself, so its leader
+        // reports it.
         let short = table.open.values().flat_map(|h| {
             let short = h.group.reverted_logs().into_iter();
             short.map(|replica| {
@@ -268,7 +273,8 @@ impl Copysets {
         Ok(())
     }
 
-    /// Skips a replica with damaged records. A failed disk or damaged metadata store is fatal.
+    /// Records a replica that cannot be opened as broken, so that the other replicas can start. A
+    /// failed disk or a damaged metadata store is still fatal.
     async fn quarantine(
         &self,
         copyset: CopysetId,
@@ -306,7 +312,8 @@ impl Copysets {
         let group = group.map_err(|e| self.fail("open copyset replica in", e))?;
         if how != Restart::Normal {
             failpoint::hit_with("salvage", &format_args!("restarted"));
-            // Clears `ALONE` before the group can gain members.
+            // This also removes the stored `ALONE` marker. It must be gone before the group gains
+            // members, or the next restart would make this replica the only member again.
             self.refuse_clients(copyset)?;
         }
         let hosted = HostedReplica { copyset, replica, group, store, ordered_at: Arc::default() };
@@ -321,8 +328,9 @@ impl Copysets {
         self.write(batch, "record a salvage in")
     }
 
-    /// Follows the MDS's salvage orders: exactly the listed copysets refuse clients, and a replica
-    /// that is named as the survivor continues alone.
+    /// Follows the MDS's salvage orders. The listed copysets refuse clients, and all others accept
+    /// them again. A replica that an order names as the survivor becomes the only member of its
+    /// group.
     pub(crate) fn follow_salvages(self: &Arc<Self>, orders: &[mds::Salvage]) -> Result<()> {
         let mut ended = self.table.lock().salvaging.clone();
         for order in orders {
@@ -351,7 +359,8 @@ impl Copysets {
         Ok(())
     }
 
-    /// Opens a survivor again under a new id, which the other members do not know.
+    /// Reopens the surviving replica of a copyset as the only member of its group. It gets a new
+    /// replica id, so that the old members cannot overrule it if they return.
     async fn go_on_alone(self: Arc<Self>, hosted: HostedReplica, replica: ReplicaId) {
         let copyset = hosted.copyset;
         tracing::warn!(%copyset, %replica, "the majority is lost; this replica continues alone");
@@ -379,7 +388,8 @@ impl Copysets {
         self.table.lock().dropping.remove(&copyset);
     }
 
-    /// What the MDS needs to choose a survivor.
+    /// Reports the log position and membership of each replica, from which the MDS chooses the
+    /// survivor when a copyset has lost its majority.
     pub(crate) fn logs(&self) -> Vec<mds::ReplicaLog> {
         let log = |h: &HostedReplica| {
             let (term, index) = h.group.log_end().map_or((0, 0), |end| (end.term.0, end.index));
@@ -398,7 +408,8 @@ impl Copysets {
     /// Creates the replicas that the MDS orders. After [`CREATE_BUDGET`], the rest wait one
     /// heartbeat.
     pub(crate) async fn follow(&self, own: u32, reply: &mds::HeartbeatReply) -> Result<()> {
-        // Skip replicas that are rebuilt on the same disk: the row still lists the old one.
+        // Skip the copysets that this disk is joining with a new replica. When a replica is rebuilt
+        // on the same disk, the MDS's record of the copyset still lists the old replica here.
         let joining: HashSet<u32> = reply.join.iter().map(|j| j.copyset).collect();
         let wanted: Vec<&mds::Copyset> =
             reply.host.iter().filter(|c| !joining.contains(&c.id)).collect();
@@ -442,7 +453,8 @@ impl Copysets {
         Ok(())
     }
 
-    /// Applies the operator's limit to the replicas that move here, and lifts it from all others.
+    /// Applies the operator's rate limit to the replicas that are being moved to this disk, and
+    /// removes the limit from all other replicas.
     pub(crate) fn limit_moves(&self, joins: &[mds::Join]) {
         for hosted in self.table.lock().open.values() {
             let join = joins.iter().find(|join| join.copyset == hosted.copyset.0);
@@ -450,7 +462,8 @@ impl Copysets {
         }
     }
 
-    /// Follows the MDS's orders about disks that lack space, here or elsewhere.
+    /// Tells each replica what the MDS has decided about full disks: whether it must keep accepting
+    /// data if this disk is full, and whether its copyset lacks space on other disks.
     pub(crate) fn note_space(&self, reply: &mds::HeartbeatReply) {
         for (id, hosted) in &self.table.lock().open {
             hosted.store.set_full_disk_role(match () {
@@ -533,8 +546,9 @@ impl Copysets {
         open.chain(table.broken.iter().map(|(copyset, b)| held(*copyset, b.replica))).collect()
     }
 
-    /// The replicas that the MDS wants deleted and that are safe to delete now, because no
-    /// remaining member needs their pages for a repair. Starts the check for the others.
+    /// Returns the replicas that the MDS wants deleted and that are safe to delete now, because no
+    /// remaining member needs their pages for a repair. For the replicas that are not yet known to
+    /// be safe, it starts that check.
     pub(crate) fn dispensable(
         &self,
         own: u32,
@@ -680,7 +694,8 @@ impl Copysets {
         ready
             .map(|h| {
                 let leader = h.group.leader();
-                // A deposed leader may not know the current members.
+                // Report the membership only while holding the leader's lease, because a deposed
+                // leader may not know the current members.
                 let settled = if h.group.leads_surely() { h.group.settled_members() } else { None };
                 let (voters, learners) = settled.unwrap_or_default();
                 let ids = |members: Members| members.into_keys().map(|replica| replica.0).collect();

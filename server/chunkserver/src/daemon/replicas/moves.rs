@@ -23,7 +23,8 @@ const CAUGHT_UP_ENTRIES: u64 = 256;
 pub(crate) struct Moves {
     /// The copysets with a step in progress.
     stepping: Mutex<HashSet<CopysetId>>,
-    /// A failover does not queue behind a step, which may be waiting for the dead partner.
+    /// The copysets with a failover in progress. They are tracked apart from `stepping`, because a
+    /// failover must not wait for a step that is itself waiting for the dead replica.
     failing_over: Mutex<HashSet<CopysetId>>,
 }
 
@@ -57,8 +58,9 @@ fn next(group: &GroupMembership, order: &mds::MoveOrder) -> MoveStep {
     after.extend(order.added.as_ref().map(|added| ReplicaId(added.replica)));
     let has_majority = 2 * after.intersection(&group.current).count() > after.len();
     let is_due = match &order.added {
-        // Require the voters that the order expects. The MDS may name another replica while a
-        // removal runs, and only one of the two may leave.
+        // For a plain removal, require exactly the voters that the order expects. The MDS may
+        // choose a different replica to remove while an earlier removal is still running, and only
+        // one of the two may leave.
         None => {
             has_majority && group.voters == order.members.iter().map(|r| ReplicaId(*r)).collect()
         }
@@ -132,7 +134,7 @@ impl Moves {
     }
 }
 
-/// Has the new replica repair its damaged pages from the replica that it replaces, because the
+/// Tells the new replica to repair its damaged pages from the replica that it replaces, because the
 /// operator may remove that disk once the move has ended. Returns whether the move may continue.
 async fn repair_from_leaving(hosted: &HostedReplica, order: &mds::MoveOrder) -> bool {
     let group = &hosted.group;

@@ -17,7 +17,8 @@ const PEERS_KEY: &[u8] = b"book";
 #[derive(Debug, Default)]
 pub(crate) struct PeerAddresses {
     by_id: RwLock<HashMap<u32, SocketAddr>>,
-    /// Tells the MDS which list this is, so that it sends only a different one.
+    /// A digest of the address list that this process has. Heartbeats include it, so that the MDS
+    /// sends the list only when it has changed.
     digest: Mutex<u64>,
 }
 

@@ -18,9 +18,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Pause after no member could finish its check.
+/// Pause before asking again, after none of the remaining members could finish its check.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Shorter than the timeout of a fetch, after which the caller would suspect the link.
+/// How long a member works on a retirement request before it replies "not now". This is shorter
+/// than the caller's fetch timeout, after which the caller would suspect the connection.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Serves retirement requests, and passes all other fetches to the store.
@@ -51,9 +52,9 @@ impl FetchHandler for MemberFetch {
             let Some(request) = RetirementRequest::decode(&request) else {
                 return CopysetFetch::new(self.store.clone()).fetch(request).await;
             };
-            // An empty answer means "not now"; the store has recorded any fatal error. The step
-            // runs as its own task and continues after the timeout, so that a retry is faster if it
-            // met slow bad sectors.
+            // An empty answer tells the caller to retry; the store has already recorded any fatal
+            // error. The work runs in its own task and continues after the timeout, so that it
+            // makes progress even when bad sectors make reads slow.
             let step = tokio::spawn(self.clone().serve(request));
             match tokio::time::timeout(ANSWER_TIMEOUT, step).await {
                 Ok(Ok(Ok(answer))) => Ok(answer),
@@ -85,7 +86,8 @@ impl Retirements {
         self.0.retain(|replica, _| is_leaving(*replica));
     }
 
-    /// Whether one of `members` has finished its check. Begins the check if need be.
+    /// Whether one of `members` has confirmed that it needs none of the leaving replica's pages.
+    /// Starts that check if it is not running yet.
     pub(super) fn is_done(
         &mut self,
         process: &RaftProcess,
@@ -98,7 +100,7 @@ impl Retirements {
             return check.task.is_finished();
         }
         tracing::info!(%copyset, %replica, "a replica is kept until another has verified its own pages");
-        // The newest member first: it is the least likely to leave next.
+        // Ask the newest member first, because it is the least likely to be removed next.
         let sources =
             members.iter().rev().map(|(id, on)| process.source(copyset.0.into(), *id, *on));
         let mut attempts: Vec<_> = sources.map(|member| (member, request)).collect();

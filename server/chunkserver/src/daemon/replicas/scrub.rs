@@ -41,7 +41,7 @@ const TABLE_SCRUB: Table = Table::new(35, "scrub");
 const FORMAT: u8 = 4;
 /// Rate limit of the light scrub: about 6,000 rows per second, which describe 6 GiB of data.
 const COMPARE_BYTES_PER_SECOND: u64 = 8 << 20;
-/// Rows taken at a time.
+/// The number of rows that one step of a scrub processes.
 const ROWS_AT_ONCE: usize = 64;
 /// Poll interval while idle or waiting for a replica.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -49,7 +49,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REPLICA_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How long to retry rows that could not be compared with every replica.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How often progress is saved.
+/// How often a scrub saves its position, so that it can resume after a restart.
 const KEEP: Duration = Duration::from_secs(2);
 
 /// A stored row position: (layer, chunk, seq, row).
@@ -82,7 +82,8 @@ struct ScrubProgress {
 /// The results that are kept when the next scrub starts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Findings {
-    /// The differences of the last scrub that had any, and when it found the last one.
+    /// The number of rows that differed between replicas in the last scrub that found any.
+    /// `found_unix_ms` is when it found the last of them.
     different: u64,
     found_unix_ms: u64,
     /// The start of the last scrub that has compared the whole disk.
@@ -106,9 +107,9 @@ impl ScrubProgress {
         self.order = order;
         self.running = false;
         if depth == Depth::Volume {
-            // The cancel order may have replaced a start order that never arrived. Clear the end
-            // time, because the caller would otherwise see the end of an earlier verification and
-            // ask again.
+            // The cancelled verification's start order may never have arrived here. Clear the end
+            // time, because whoever is waiting for the result would otherwise see the end of an
+            // earlier verification and ask again.
             self.finished_unix_ms = 0;
         }
     }
@@ -133,11 +134,11 @@ impl ScrubProgress {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Depth {
-    /// Only records.
+    /// Compares the index records with the other replicas, and reads no data.
     Light,
-    /// Records and data.
+    /// Compares the index records, and also reads and verifies every page.
     Deep,
-    /// Records and data of some layers.
+    /// Like `Deep`, but only for the layers of one volume.
     Volume,
 }
 
@@ -163,7 +164,8 @@ pub(crate) struct Scrub {
     copysets: Arc<Copysets>,
     meta: Arc<dyn MetaStore>,
     throttle: Throttle,
-    /// Zero: only when ordered.
+    /// The time between the starts of two scrubs. With zero, a scrub runs only when the MDS orders
+    /// it.
     interval: Duration,
     progress: Mutex<ScrubProgress>,
     wake: Notify,
@@ -197,8 +199,9 @@ impl Scrub {
         Arc::new(Self { depth, copysets, meta, throttle, interval, progress, wake: Notify::new() })
     }
 
-    /// The progress, unless a newer order has restarted or cancelled the scrub. A step of the old
-    /// scrub must not move the position of the new one.
+    /// Locks the progress if it still belongs to `order`, and returns `None` if a newer order has
+    /// restarted or cancelled the scrub. This keeps a step of the old scrub from moving the
+    /// position of the new one.
     fn progress_of(&self, order: u64) -> Option<MutexGuard<'_, ScrubProgress>> {
         Some(self.progress.lock()).filter(|p| p.order == order)
     }
@@ -525,8 +528,8 @@ impl Scrub {
     }
 }
 
-/// The most differences that one of these scrubs has found. A finding stands until a later scrub of
-/// the whole disk has compared everything.
+/// The number of rows to report as differing between replicas: the highest count among these
+/// scrubs. A scrub's count is ignored once a later scrub has compared the whole disk.
 pub(crate) fn different_records(scrubs: [&Scrub; 3]) -> u64 {
     standing(&scrubs.map(|scrub| scrub.progress.lock().findings))
 }
