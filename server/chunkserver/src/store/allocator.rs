@@ -12,9 +12,11 @@
 use super::extent::{BlockSet, Extent, SLAB_BLOCKS, SlabBits, block_count};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A request for at least this many blocks is large.
+/// A request for at least this many blocks counts as large. Large and small requests are served
+/// from different slabs.
 const LARGE_BLOCKS: u64 = 16;
-/// The allocator finds every gap of at least this many blocks.
+/// A gap (a run of free blocks) of at least this length is always found. The allocator may overlook
+/// shorter gaps.
 pub(crate) const LONG_RUN_BLOCKS: u64 = 64;
 
 #[derive(Debug, Default)]
@@ -27,7 +29,7 @@ pub(crate) struct Allocator {
     by_gap: BTreeSet<(u64, u64)>,
     /// The slabs that the cleaner is emptying. A slab leaves this set as soon as it is empty.
     victims: BTreeSet<u64>,
-    /// The used blocks of the victims.
+    /// The number of used blocks in the slabs of `victims`.
     victim_blocks: u64,
     /// The source blocks of the cleaner's current move. Freeing a block removes it from this set,
     /// which tells the cleaner that its copy is out of date.
@@ -37,9 +39,9 @@ pub(crate) struct Allocator {
     end: u64,
     used_blocks: u64,
     empty_slabs: u64,
-    /// The slabs that small and large requests fill.
+    /// The slab that small requests are currently allocated from, and the one for large requests.
     open: [Option<u64>; 2],
-    /// The slab whose gaps the cleaner fills.
+    /// The slab whose gaps the cleaner is currently filling with moved pages.
     plugged: Option<u64>,
     freed_blocks: u64,
     emptied_slabs: u64,
@@ -58,7 +60,7 @@ impl Allocator {
         self.empty_slabs
     }
 
-    /// The free blocks outside the victims.
+    /// The number of free blocks, excluding those in slabs that the cleaner is emptying.
     pub(crate) fn available_blocks(&self) -> u64 {
         self.free_blocks() + self.victim_blocks - self.victim_slabs() * SLAB_BLOCKS
     }
@@ -78,7 +80,7 @@ impl Allocator {
         self.freed_blocks
     }
 
-    /// How many victims have ever become empty.
+    /// The total number of slabs that became empty while the cleaner was emptying them.
     pub(crate) const fn emptied_slabs(&self) -> u64 {
         self.emptied_slabs
     }
@@ -95,8 +97,8 @@ impl Allocator {
         self.victims.contains(&(block / SLAB_BLOCKS))
     }
 
-    /// Marks the emptiest non-empty slab as a victim, if it has at most `used_max` used blocks.
-    /// Returns whether there was such a slab.
+    /// Chooses the least used non-empty slab for the cleaner to empty, provided that it has at most
+    /// `used_max` used blocks. Returns whether there was such a slab.
     pub(crate) fn add_victim(&mut self, used_max: u64) -> bool {
         let Some(&(_, slab)) = self.by_use.range((1, 0)..(used_max + 1, 0)).next() else {
             return false;
@@ -108,7 +110,8 @@ impl Allocator {
         true
     }
 
-    /// Makes one victim a normal slab again. Returns whether there was one.
+    /// Takes one slab off the list that the cleaner is emptying, so that it is allocated from
+    /// again. Returns `false` if the list was empty.
     pub(crate) fn spare_victim(&mut self) -> bool {
         let Some(&slab) = self.victims.first() else { return false };
         let used = *self.slabs[&slab];
@@ -123,7 +126,7 @@ impl Allocator {
         self.slabs.iter().map(|(slab, used)| (*slab, used.count() == 0))
     }
 
-    /// The lowest slab number that is not added.
+    /// The lowest slab number that is not in the pool, which is the next one to add.
     pub(crate) fn next_slab(&self) -> u64 {
         self.holes.first().copied().unwrap_or(self.end)
     }
@@ -176,7 +179,8 @@ impl Allocator {
         self.watched.set_slab(slab, self.watched.slab(slab).minus(bits));
     }
 
-    /// Takes `blocks` blocks in few extents; `None` if there are not so many.
+    /// Allocates `blocks` blocks, in as few extents as it easily can. Returns `None` if too few
+    /// blocks are free.
     pub(crate) fn allocate(&mut self, blocks: u64) -> Option<Vec<Extent>> {
         if blocks > self.free_blocks() {
             return None;
@@ -192,7 +196,7 @@ impl Allocator {
         }))
     }
 
-    /// Takes `blocks` consecutive blocks; `None` if it knows no such run.
+    /// Allocates `blocks` consecutive blocks. Returns `None` if no known gap is long enough.
     pub(crate) fn allocate_run(&mut self, blocks: u64) -> Option<Extent> {
         let gap = self.best_fit(blocks.max(LARGE_BLOCKS))?;
         (block_count(&gap) >= blocks).then(|| self.take(&gap, blocks))
@@ -219,7 +223,8 @@ impl Allocator {
         used.gaps(slab).find(|gap| block_count(gap) >= blocks)
     }
 
-    /// A gap of at least `blocks` in the open slab of a size class, or else in the emptiest slab.
+    /// Finds a gap of at least `blocks` in the slab that this size class is currently allocated
+    /// from, or else in the emptiest slab.
     fn open_gap(&mut self, class: usize, blocks: u64) -> Option<Extent> {
         let gap_in = |slab| self.gap_in(slab, blocks);
         let gap = self.open[class].and_then(gap_in).or_else(|| {
@@ -238,8 +243,8 @@ impl Allocator {
         self.gap_in(*slab, blocks)
     }
 
-    /// Returns the next gap for the cleaner to fill. It fills one slab completely before it turns
-    /// to the next, so that the slab does not become a victim later.
+    /// Returns the next gap into which the cleaner should move pages. The cleaner fills one slab
+    /// completely before it turns to the next, so that this slab will not need emptying itself.
     fn gap_to_plug(&mut self) -> Option<Extent> {
         let gap = self.plugged.and_then(|slab| self.gap_in(slab, 1)).or_else(|| {
             let (_, slab) = self.by_use.range((1, 0)..).next().or(self.by_use.first())?;
@@ -249,7 +254,8 @@ impl Allocator {
         Some(gap)
     }
 
-    /// Takes `missing` blocks. `next_gap` is told how many are still missing.
+    /// Allocates `missing` blocks from the gaps that `next_gap` chooses. Each call of `next_gap`
+    /// gets the number of blocks that are still needed.
     fn take_from(
         &mut self,
         mut missing: u64,

@@ -70,7 +70,8 @@ impl CopysetStore {
         self.retry_when_full(|| self.make_room(request)).await
     }
 
-    /// Tries each source of blocks once, the cheapest first.
+    /// Tries to make enough blocks available for `request`, by growing the pool and by running
+    /// checkpoints that free blocks. It tries each way once, the cheapest first.
     pub(crate) async fn make_room(&self, request: BlockRequest) -> Result<()> {
         let process = &self.process;
         process.on_pool(|pool| pool.top_up().and(pool.write_back())).await?;

@@ -24,7 +24,8 @@ use std::time::Duration;
 /// queue, and are listed when there is room.
 const ROWS_MAX: usize = 2048;
 const ROWS_PER_LAYER_MAX: usize = 64;
-/// A page that is not known to be lost is reported after this time. Most repairs take far less.
+/// A bad page whose repair may still succeed is reported only after this time, because most repairs
+/// finish much sooner.
 const REPAIR_GRACE: Duration = Duration::from_secs(3);
 /// Limits for one report: the number of rows, and the number of newer versions that are examined to
 /// see whether they hide the bad pages.
@@ -147,7 +148,9 @@ impl CopysetState {
         self.bad_pages.set(key, BadRow { bad, lost: known.lost.union(lost), ..known });
         if !bad.is_empty() {
             self.find(key);
-            // If the list has no room for the row, the version's record queues it after a restart.
+            // The list of bad pages is bounded and may not hold this row. So also store the
+            // version's record, whose `needs_repair` flag queues the row for repair again after a
+            // restart.
             self.dirty_versions.insert(key.version);
         }
         if self.bad_pages.is_dirty {
@@ -176,7 +179,8 @@ fn to_wire(pages: PageSet) -> Bytes {
     Bytes::copy_from_slice(&pages.encode())
 }
 
-/// The bad pages of these replicas, for the heartbeat. If there are too many, layers take turns.
+/// Lists the bad pages of these replicas for the heartbeat. If they do not all fit, the report
+/// takes rows from each layer in turn, so that every affected layer appears.
 pub async fn report(stores: &[Arc<CopysetStore>]) -> Vec<mds::BadRow> {
     let mut turns: BTreeMap<LayerId, usize> = BTreeMap::new();
     let mut listed = vec![];
@@ -203,8 +207,8 @@ pub async fn report(stores: &[Arc<CopysetStore>]) -> Vec<mds::BadRow> {
         let covers = store.with_loaded_rows(|loaded| {
             let cover = |version: &VersionKey| {
                 let newer = loaded.get(version.row(key.row))?;
-                // A damaged page does not hide the bad one: it may come from a partial write over
-                // it.
+                // A newer page hides the bad page only if it is not damaged itself. A damaged one
+                // may be the result of a partial write over the bad page.
                 let pages = newer.settled().minus(newer.damaged()).intersection(row.bad);
                 (!pages.is_empty()).then(|| mds::PageCover {
                     layer: version.at.layer.0,
@@ -214,8 +218,9 @@ pub async fn report(stores: &[Arc<CopysetStore>]) -> Vec<mds::BadRow> {
             };
             above.iter().filter_map(cover).collect::<Vec<_>>()
         });
-        // The store has already recorded the error. Without the covers, status may name too many
-        // affected volumes, which is better than naming none.
+        // Ignore an error, which the store has already recorded. Without knowing which newer
+        // versions hide the bad pages, `ogee status` may name too many affected volumes, which is
+        // better than naming none.
         let covers = covers.await.unwrap_or_default();
         let VersionKey { at, seq } = key.version;
         rows.push(mds::BadRow {

@@ -66,7 +66,8 @@ impl BadSectors {
         }
     }
 
-    /// Notes a read that failed only at first, unless a bad sector in its folio explains that.
+    /// Records a block whose buffered read failed but whose retry succeeded. It is not counted if a
+    /// known bad sector in the same page cache folio explains the failure.
     pub(crate) fn note_retry(&mut self, block: u64) {
         if self.failures.range(folio_of(block)).next().is_none() {
             self.note(block, Failure { at: clock::now(), was_slow: false, was_transient: true });
@@ -90,7 +91,8 @@ impl BadSectors {
         self.avoids(folio.start..blocks.end.next_multiple_of(folio.end - folio.start))
     }
 
-    /// How many blocks have failed. One counts again if it fails after a write.
+    /// The number of blocks that have failed. A block is counted again if it is rewritten and then
+    /// fails again.
     pub(crate) const fn count(&self) -> u64 {
         self.count
     }

@@ -60,8 +60,8 @@ pub(crate) struct BlockFiles {
 impl BlockFiles {
     /// Opens the files that exist.
     pub(crate) fn open(dir: DataDir) -> Result<Self> {
-        // Check the parent's listing, so that an access error is not mistaken for a missing folder.
-        // Missing block files would retire the disk.
+        // Look for the folder in its parent's listing, so that an access error is not mistaken for
+        // a missing folder. That mistake would make the disk look as if it had lost its data.
         let has_folder = dir.list("")?.iter().any(|name| name == BLOCKS_FOLDER);
         let names = if has_folder { dir.list(BLOCKS_FOLDER)? } else { vec![] };
         let files = Self {

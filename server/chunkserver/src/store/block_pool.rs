@@ -22,8 +22,8 @@ use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The index of scattered pages takes up to one byte for this many bytes of blocks: 10 bytes for a
-/// page, and as much again until RocksDB has compacted it.
+/// The index needs at most one byte for this many bytes of data. In the worst case of scattered
+/// pages, a 4 KiB page takes 10 bytes of index, and twice that until RocksDB has compacted it.
 const BYTES_PER_INDEX_BYTE: u64 = 200;
 /// Upper limit of [`FileSystemFloor::Metadata`].
 const METADATA_FLOOR_BYTES_MAX: u64 = 256 << 20;
@@ -34,11 +34,13 @@ const RECOVERED_SLABS: u64 = 64;
 /// How much of the headroom a request may take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
-    /// None of the headroom, because the caller can do without the blocks.
+    /// The request may not use the headroom, because the caller can do without the blocks.
     Optional,
-    /// Three quarters of the headroom, for new data that can no longer be refused.
+    /// The request may use three quarters of the headroom. This is for new data that can no longer
+    /// be refused, such as that of a committed entry.
     Growth,
-    /// All of the headroom, because the next checkpoint frees at least as many blocks.
+    /// The request may use all of the headroom, because it replaces at least as many blocks, which
+    /// the next checkpoint frees.
     Overwrite,
 }
 
@@ -56,7 +58,7 @@ pub struct BlockRequest {
 pub struct BlockUsage {
     /// In use by pages and by the log's references.
     pub used_bytes: u64,
-    /// Free after the next checkpoints.
+    /// No longer in use, but not reusable until the next checkpoint of their copyset.
     pub released_bytes: u64,
     /// Free now, including the headroom.
     pub free_bytes: u64,
@@ -65,11 +67,11 @@ pub struct BlockUsage {
 /// How much free space a growing pool leaves in the file system.
 #[derive(Debug, Clone, Copy)]
 enum FileSystemFloor {
-    /// What the log and the metadata store need to continue.
+    /// Leave only the space that the log and the metadata store need to keep working.
     Metadata,
-    /// The reserve, and room for the index to grow.
+    /// Leave the disk's space reserve, plus room for the index to grow.
     Reserve,
-    /// A generous margin, for growth that only improves performance.
+    /// Leave a generous margin. This is for growth that only improves performance.
     Plenty,
 }
 
@@ -120,7 +122,8 @@ pub(crate) struct BlockPool {
     /// A long run was allocated by a caller that cannot wait for the pool to grow, so the next
     /// `top_up` prepares room for more.
     expects_runs: AtomicBool,
-    /// The blocks by which the pool has grown for long runs. The cleaner takes this count.
+    /// The number of blocks that were added to the pool only to get long contiguous runs. The
+    /// cleaner reads and resets this count, so that it can give that space back later.
     pub(crate) grown_for_runs: AtomicU64,
     /// Held for reading while blocks are being freed that no longer count as released, so that
     /// `is_freeing` can tell that the usage figures are temporarily too high.
@@ -188,7 +191,8 @@ impl BlockPool {
                 continue;
             }
             for slab in first..next {
-                // A full XFS refuses this even if the file has the space already.
+                // A full XFS refuses to preallocate even space that the file already has. In that
+                // case, just check that the file is long enough.
                 if !unless_full(self.files.reserve_again(&(slab..slab + 1)))? {
                     self.files.require(slab)?;
                 }
@@ -246,7 +250,7 @@ impl BlockPool {
         self.top_up()?;
         let request = BlockRequest { blocks, priority: Priority::Optional };
         let run = if blocks < LONG_RUN_BLOCKS { 0 } else { blocks.min(SLAB_BLOCKS) };
-        // Other threads may take the gap first.
+        // Loop, because another thread may take the new gap before we allocate it.
         while self.can_grant(request) && self.grow_for_run(run)? {
             let whole = self.grant(request, |allocator| {
                 (allocator.longest_gap() >= run).then(|| allocator.allocate(blocks))?
@@ -258,7 +262,8 @@ impl BlockPool {
         Ok(self.grant(request, |allocator| allocator.allocate(blocks)))
     }
 
-    /// Returns whether the pool has a gap of `blocks` now.
+    /// Adds slabs until the pool has `blocks` consecutive free blocks, if the file system has room.
+    /// Returns whether the pool now has such a run.
     fn grow_for_run(&self, blocks: u64) -> Result<bool> {
         let slabs = self.grow_while(FileSystemFloor::Reserve, |now| now.longest_gap() < blocks)?;
         self.grown_for_runs.fetch_add(slabs * SLAB_BLOCKS, Ordering::Relaxed);
@@ -272,7 +277,8 @@ impl BlockPool {
         Ok(self.allocator().longest_gap() >= blocks)
     }
 
-    /// Takes consecutive blocks outside the headroom, from a new slab if need be. Blocks.
+    /// Allocates consecutive blocks without using the headroom, and adds a slab if necessary. Does
+    /// blocking IO.
     pub(crate) fn allocate_run(self: &Arc<Self>, blocks: u64) -> Result<Option<Allocation>> {
         let request = BlockRequest { blocks, priority: Priority::Optional };
         self.grow_while(FileSystemFloor::Reserve, |now| {
@@ -281,14 +287,16 @@ impl BlockPool {
         Ok(self.grant(request, |allocator| allocator.allocate_run(blocks).map(|run| vec![run])))
     }
 
-    /// [`Allocator::allocate_tightly`] outside the headroom, with a new slab if need be. Blocks.
+    /// Like [`Allocator::allocate_tightly`], but leaves the headroom alone and adds a slab if
+    /// necessary. Does blocking IO.
     pub(crate) fn allocate_tightly(self: &Arc<Self>, runs: &[u64]) -> Result<Option<Allocation>> {
         let request = BlockRequest { blocks: runs.iter().sum(), priority: Priority::Optional };
         self.grow_while(FileSystemFloor::Reserve, |now| now.is_too_tight_for(runs))?;
         Ok(self.grant(request, |allocator| allocator.allocate_tightly(runs)))
     }
 
-    /// Moves all buffered pages to the files. After a failure they stay buffered. Blocks.
+    /// Writes all pages in the write buffer to the block files. After a failure they stay buffered.
+    /// Does blocking IO.
     pub(crate) fn write_back(&self) -> Result<()> {
         let _exclusive = self.writing.lock();
         let unfinished = self.buffer().unfinished();
@@ -310,7 +318,8 @@ impl BlockPool {
         if runs.is_empty() { Ok(()) } else { self.files.start_writeback() }
     }
 
-    /// Adds slabs ahead of need, as far as the file system has room. Blocks if it adds one.
+    /// Adds slabs before they are needed, as far as the file system has room. Does blocking IO if
+    /// it adds any.
     pub(crate) fn top_up(&self) -> Result<()> {
         let headroom = self.headroom_blocks;
         self.grow_while(FileSystemFloor::Reserve, |now| now.available_blocks() < 2 * headroom)?;
@@ -329,7 +338,8 @@ impl BlockPool {
         Ok(())
     }
 
-    /// Grows into the reserve for a request that cannot be refused. Blocks.
+    /// Grows the pool for a request that cannot be refused, even if that uses the disk's space
+    /// reserve. Does blocking IO.
     pub(crate) fn grow_for(&self, request: BlockRequest) -> Result<()> {
         let needed = self.needed_for(request);
         self.grow_while(FileSystemFloor::Metadata, |now| now.free_blocks() < needed).map(drop)
@@ -365,11 +375,13 @@ impl BlockPool {
             let is_reserved = unless_full(self.files.reserve(slab))?;
             self.is_refused.store(!is_reserved, Ordering::Relaxed);
             if !is_reserved {
-                // The file system may have granted a part.
+                // The failed preallocation may have taken part of the slab's space, so give that
+                // back.
                 unless_full(self.files.punch(&(slab..slab + 1)))?;
                 break;
             }
-            // If this record is lost, the next start gives the slab back unless it is in use.
+            // This record need not be flushed. If a crash loses it, the next start returns the slab
+            // to the file system, unless the slab holds data.
             let mut batch = Batch::new();
             batch.put(TABLE_SLAB, &slab.to_be_bytes(), &[]);
             unless_full(self.meta.write(batch, Durability::Deferred).map_err(Into::into))?;
@@ -379,13 +391,15 @@ impl BlockPool {
         Ok(added)
     }
 
-    /// Empty slabs that [`BlockPool::top_up`] would not take again.
+    /// The number of empty slabs that can be returned to the file system without
+    /// [`BlockPool::top_up`] adding them again.
     pub(crate) fn surplus_slabs(&self) -> u64 {
         let kept = (2 * self.headroom_blocks).div_ceil(SLAB_BLOCKS);
         self.allocator().empty_slabs().saturating_sub(kept)
     }
 
-    /// Gives up to `slabs_max` empty slabs back to the file system, but not the headroom. Blocks.
+    /// Returns up to `slabs_max` empty slabs to the file system, but keeps the headroom. Does
+    /// blocking IO.
     pub(crate) fn shrink(&self, slabs_max: u64) -> Result<()> {
         let _exclusive = self.resizing.lock();
         let mut allocator = self.allocator();
@@ -411,7 +425,8 @@ impl BlockPool {
         Ok(())
     }
 
-    /// Frees blocks whose write-back has ended. They may lie in millions of slabs, so this yields.
+    /// Frees blocks, none of which may still be in the write buffer. It yields to other tasks as it
+    /// goes, because the blocks may lie in millions of slabs.
     pub(crate) async fn free(&self, blocks: &BlockSet) {
         let _freeing = self.freeing.try_read();
         for (slab, bits) in blocks.slabs() {
@@ -425,8 +440,10 @@ impl BlockPool {
         self.freeing.try_write().is_err()
     }
 
-    /// Compares the room for long runs, in empty slabs and in the file system, with the room that
-    /// small writes leave. If over half of it is gone, returns how many blocks are missing.
+    /// How many blocks the cleaner should regain so that large writes can stay contiguous. Such
+    /// writes need empty slabs or free space in the file system. The result is 0 until those
+    /// together fall below the midpoint between the `Reserve` and `Plenty` floors, and is then the
+    /// distance to `Plenty`.
     pub(crate) fn shortage_blocks(&self) -> Result<u64> {
         let disk = self.dir.usage()?;
         let plenty = self.floor(FileSystemFloor::Plenty, disk);
@@ -436,7 +453,7 @@ impl BlockPool {
         Ok(if is_short { plenty.saturating_sub(room) / BLOCK_BYTES } else { 0 })
     }
 
-    /// How many slabs the file system lacks of its reserve.
+    /// By how many slabs the file system's free space falls short of the space reserve.
     pub(crate) fn reserve_deficit_slabs(&self) -> Result<u64> {
         let disk = self.dir.usage()?;
         let floor = self.floor(FileSystemFloor::Reserve, disk);
@@ -454,7 +471,8 @@ impl BlockPool {
         }
     }
 
-    /// How much the index may still grow by overwrites alone.
+    /// How many bytes the index could still grow without any new data, because random overwrites
+    /// scatter pages and scattered pages need more index.
     fn index_growth_bytes(&self) -> u64 {
         let usage = self.usage();
         let all = usage.used_bytes + usage.released_bytes + usage.free_bytes;

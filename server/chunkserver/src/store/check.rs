@@ -22,7 +22,8 @@ pub struct CheckReport {
     pub leaked_blocks: u64,
     /// Pages that are stored compressed. Those of one row share blocks.
     pub compressed_pages: u64,
-    /// References to a block that another row or another plain page uses too.
+    /// The number of extra references to blocks that must not be shared. Only compressed pages of
+    /// the same row may share a block.
     pub doubly_used_blocks: u64,
     /// Blocks that count as free although the index refers to them.
     pub unallocated_blocks: u64,
@@ -32,7 +33,8 @@ pub struct CheckReport {
     pub bad_pages: u64,
     /// Pages that the index marks as waiting for a repair. They have no block.
     pub marked_pages: u64,
-    /// The next start rebuilds the bitmap anyway, so it was not compared.
+    /// Whether the allocation bitmap was skipped, because it is marked to be rebuilt at the next
+    /// start anyway.
     pub bitmap_is_stale: bool,
 }
 
@@ -42,7 +44,8 @@ impl CheckReport {
         self.leaked_blocks == 0 && self.unallocated_blocks == 0 && !self.index_is_damaged()
     }
 
-    /// Whether the index itself is wrong, so that a new bitmap would not help.
+    /// Whether the index itself is wrong, so that rebuilding the allocation bitmap would not fix
+    /// the store.
     pub const fn index_is_damaged(&self) -> bool {
         self.doubly_used_blocks > 0 || self.damaged_records > 0
     }

@@ -33,16 +33,17 @@ use tokio::sync::OwnedMutexGuard;
 struct CheckpointWork {
     applied: Applied,
     recovery: RecoveryRecord,
-    /// `None` if the list is unchanged.
+    /// The list of bad pages to store; `None` if it is unchanged.
     bad_pages: Option<BadPages>,
     rows: Vec<(RowKey, Arc<Row>, RowForm)>,
     versions: Vec<(VersionKey, VersionRecord)>,
-    /// `None` for a record that a tombstone has replaced.
+    /// The changed layer records. `None` deletes a record that a tombstone has replaced.
     layers: Vec<(LayerId, Option<LayerInfo>)>,
     removed: Vec<VersionRows>,
     /// Versions of deleted layers. The checkpoint deletes the first few.
     deleted: Vec<VersionRows>,
-    /// Blocks that rows have gained, through the write buffer and by shadow writes.
+    /// The blocks that rows have gained through the write buffer. `shadowed` has those gained by
+    /// writes that bypassed the log, and `released` the blocks that rows have lost.
     taken: Vec<Extent>,
     shadowed: Vec<Extent>,
     released: Vec<Extent>,
@@ -215,8 +216,9 @@ impl CopysetStore {
 }
 
 impl CheckpointWork {
-    /// Collects all dirty state. Dirty sets are drained now if later changes to them could not be
-    /// told apart when the checkpoint completes.
+    /// Collects the dirty state that this checkpoint will store. Most dirty sets are emptied now,
+    /// so that changes made while the checkpoint runs are left for the next one. Dirty rows stay in
+    /// memory until the checkpoint is durable.
     fn take(state: &mut CopysetState, shadowed: Vec<Extent>) -> Self {
         let versions = std::mem::take(&mut state.dirty_versions).into_iter();
         let layers = state.layers.take_dirty().into_iter();

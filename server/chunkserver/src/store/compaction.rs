@@ -31,8 +31,8 @@
 //!
 //! The leader scans the chunks in `CopysetState::unswept` and proposes one of two entries:
 //!
-//! - **A merge** if few pages are still needed. They move to the next version. Moving many would
-//!   make the next incremental backup take them for changed.
+//! - **A merge** if few pages are still needed. They move to the next version. Moving many would be
+//!   costly, because the next incremental backup would treat them as changed.
 //! - **A reclaim** otherwise, and always for the base version, which is never merged. The entry
 //!   lists the version and pages, so its effect depends only on the log. The pages become *zero
 //!   pages*, which the version still holds. So no merge, flatten or copy-up refills them, and no
@@ -99,7 +99,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Returns a chunk's sources, newest first, and its target; `None` if either is missing.
+/// For a merge of one chunk, returns the versions to merge away, newest first, and the version that
+/// receives their pages. Returns `None` if either is missing.
 pub(crate) fn merging(
     state: &CopysetState,
     at: ChunkKey,
@@ -172,15 +173,16 @@ impl CopysetStore {
                 let is_new = new.is_none();
                 let sets = new.map(|new| (new.held(), new.unsettled().minus(new.mapped())));
                 let (held, unsettled) = sets.unwrap_or_default();
-                // An unsettled page of the target may really be absent, in which case the source's
-                // block holds the right content. So keep that block.
+                // If the target's page is unsettled, we do not know whether the target really holds
+                // it. If it does not, the source's block has the right content, so keep that block.
                 let kept = unsettled.intersection(old.mapped());
                 let moved = old.held().minus(held).union(kept);
                 for block in old.blocks_only_of(held.minus(kept)) {
                     state.release(block..block + 1);
                 }
                 if is_new && !moved.is_empty() {
-                    // Most rows of a large volume move as a whole.
+                    // Fast path for a row that the target does not have yet, which is the usual
+                    // case in a large volume: move the source's row as a whole.
                     state.change_row(target.row(row), Arc::default, |new| {
                         *new = old.only(moved);
                         new.last_index = index;
@@ -232,7 +234,8 @@ pub(super) fn inherit_write_indexes(
     });
 }
 
-/// A version that every reader sees beneath a newer one.
+/// A chunk version that no reader sees without also seeing a newer version, so some of its pages
+/// may be hidden from all readers.
 struct CoveredVersion {
     version: VersionKey,
     /// The newer versions that may hide its pages from all readers, oldest first.
@@ -286,7 +289,8 @@ impl CopysetStore {
     /// in progress in the copyset.
     pub async fn hidden(self: &Arc<Self>, at: ChunkKey) -> Result<Vec<Command>> {
         let covered = covered(&self.state(), at);
-        // The merge target, and the pages that it will hold by then.
+        // The version into which the merges planned so far move pages, and the pages that it will
+        // hold after them.
         let mut target: Option<(VersionKey, ChunkSet)> = None;
         let mut entries = vec![];
         for CoveredVersion { version, above } in covered {
@@ -294,8 +298,8 @@ impl CopysetStore {
             let data = self.pages_now(&[version], Row::data).await?;
             let over = self.pages_now(&above, Row::settled).await?;
             let (next, held) = match target.take() {
-                // The previous target still applies, unless a readable seq separates it from this
-                // version.
+                // Merge into the same target as the previous version, unless a snapshot that is
+                // still readable lies between this version and that target.
                 Some((next, held)) if above.contains(&next) => (next, held),
                 _ => (above[0], self.pages_now(&above[..1], Row::held).await?),
             };
@@ -304,8 +308,8 @@ impl CopysetStore {
             if version.seq != BASE_SEQ && page_count(&moved) <= self.process.tuning.fold_pages {
                 let [after, seq] = [version.seq.0 - 1, next.seq.0 - 1].map(VolumeSeq);
                 let order = DropVersionHeader { layer: at.layer, after, seq, next: next.seq };
-                // First reclaim pages that only other versions hide, so the merge does not move
-                // them.
+                // The merge would move hidden pages too, unless the target itself holds them. So
+                // free those pages first.
                 entries.extend(reclaim_entry(version, &each(&hidden, &held, PageSet::minus)));
                 entries.push(Command::Merge(MergeHeader { order, chunk: at.chunk }));
                 target = Some((next, each(&held, &own, PageSet::union)));
@@ -456,7 +460,8 @@ impl CopysetStore {
         let shown = self.sources_of(&above, pages_of_row(row)).await?;
         let mut wanted = PageSet::EMPTY;
         for (page, (own, shown)) in (0..).zip(own.iter().zip(&shown)) {
-            // A damaged page may really be absent.
+            // Copy the page even if the layer's own page is damaged. After the loss of a row, a
+            // page that is marked as damaged may in fact be absent, and so be inherited.
             let may_inherit = matches!(own, PageSource::Absent | PageSource::Damaged { .. });
             if may_inherit && *shown != PageSource::Absent {
                 wanted.insert(page);

@@ -18,12 +18,14 @@ use std::cell::RefCell;
 use std::ops::Range;
 use zstd::bulk::{Compressor, Decompressor};
 
-/// A page that does not shrink by an eighth stays plain, because every read would pay for it.
+/// The largest compressed size that is worth storing: seven eighths of a page. A page that shrinks
+/// less stays uncompressed, because the saving would not justify decompressing it on every read.
 const FRAME_BYTES_MAX: u16 = 3584;
-/// Level 3 gains only 2 % on pages of 4 KiB.
+/// The fastest normal zstd level. Level 3 would save only 2 % more on pages of 4 KiB.
 const ZSTD_LEVEL: i32 = 1;
 const LENGTH_BITS: u32 = 12;
-/// Set in the stored length of a frame that does not follow the previous one.
+/// A flag in the stored length of a frame. It means that the frame does not directly follow the
+/// previous frame, so its start is stored too.
 const HAS_START: u16 = 1 << 15;
 
 /// Where the data of a page is stored.
@@ -82,7 +84,7 @@ impl Frame {
         self.start() / BLOCK_BYTES..self.end().div_ceil(BLOCK_BYTES)
     }
 
-    /// Its bytes, counted from the start of its first block.
+    /// The frame's byte range, counted from the start of its first block.
     pub(crate) const fn range_in_blocks(self) -> Range<usize> {
         let offset = (self.start() % BLOCK_BYTES) as usize;
         offset..offset + self.bytes() as usize
@@ -132,7 +134,7 @@ pub(crate) fn pack(frames: &[Vec<u8>], extent: &Extent, placed: &mut Vec<Frame>)
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct CompressedPages {
     pages: PageSet,
-    /// One for each of `pages`.
+    /// The location of each page in `pages`, in page order.
     frames: Vec<Frame>,
     /// The number of blocks that the frames touch.
     blocks: usize,

@@ -41,12 +41,14 @@ const WANTED_CHECKPOINT_DELAY: Duration = Duration::from_secs(1);
 /// With more released extents than this, entries wait for a checkpoint. Each extent may add a
 /// bitmap record to the checkpoint's batch, which must still fit when the disk is full.
 const RELEASED_EXTENTS_MAX: usize = 1 << 17;
-/// The keys of a removed version take as much of a batch as this many extents.
+/// When the size of a checkpoint's batch is estimated, each removed version counts as this many
+/// released extents.
 const EXTENTS_PER_VERSION: usize = 8;
 /// Loads of up to this many rows use the shared queue for short reads. A larger load gets its own
 /// thread.
 const SHORT_LOAD_ROWS_MAX: usize = 2;
-/// A walk yields after this many versions.
+/// A walk over the chunks lets other tasks run after visiting this many versions, so that it does
+/// not stall the event loop.
 pub(super) const WALK_VERSIONS: usize = 1024;
 
 /// The chunks of one copyset.
@@ -73,7 +75,8 @@ pub struct CopysetStore {
     /// The free-space state of the whole copyset, as last reported by the MDS.
     copyset_space: Mutex<SpaceState>,
     pub(super) room: Mutex<FollowerRoom>,
-    /// The operator's limit, while this replica is the target of a move that is not urgent.
+    /// The operator's rate limit for copying data to this replica. It applies only during a move
+    /// that is not urgent.
     pub(crate) move_throttle: Throttle,
     pub(crate) progress: Mutex<CopyProgress>,
     pub(super) transfers: Mutex<Transfers>,
@@ -97,7 +100,9 @@ pub enum ReplicaFault {
     Damaged,
 }
 
-/// Rows pinned by an operation, with their stamps, so that cache eviction cannot starve it.
+/// The rows that an operation has loaded, each with a stamp that shows whether it is still current.
+/// The operation keeps them here because the cache might otherwise evict them before they are used,
+/// again and again.
 pub(crate) type LoadedRows = HashMap<RowKey, (RowStamp, Arc<Row>)>;
 
 /// The result of looking up a row in memory.
@@ -128,7 +133,8 @@ pub(crate) struct RowReader<'a> {
 }
 
 impl RowReader<'_> {
-    /// The row; `None` if the version lacks it, or if it must be loaded for another attempt.
+    /// Returns the row, or `None` if the version does not have it. It also returns `None` for a row
+    /// that is not in memory. That row is then loaded, and the caller's function is run again.
     pub(crate) fn get(&mut self, key: RowKey) -> Option<Arc<Row>> {
         let known = self.store.known_row(self.state, self.loaded, key);
         if matches!(known, RowLookup::Unknown) {
@@ -137,8 +143,9 @@ impl RowReader<'_> {
         known.loaded()
     }
 
-    /// Whether `key` is the row that was just found missing, and its version is at least half full.
-    /// Such a row probably hides the older versions, so the first attempt does not load those.
+    /// Whether a lookup should stop at `key` for now, instead of also loading the rows of older
+    /// versions. This is true on the first attempt if the row is not in memory and its version is
+    /// at least half full, because the row then probably holds the wanted pages.
     pub(crate) fn awaits_dense_row(&self, key: RowKey) -> bool {
         let is_dense = |VersionRecord { rows, blocks, .. }| {
             2 * u32::from(blocks) >= rows.count_ones() * PAGES_PER_ROW
@@ -208,12 +215,14 @@ impl CopysetStore {
         &self.process
     }
 
-    /// The room on this disk, or on the copyset's other disks if the MDS reports less there.
+    /// The free-space state for writes to this copyset: the worse of this disk's state and the
+    /// state that the MDS reports for the copyset's other disks.
     pub fn space_state(&self) -> SpaceState {
         self.process.space_state().max(*self.copyset_space.lock())
     }
 
-    /// Records what the MDS says of the copyset's room. Returns whether it changed.
+    /// Records the free-space state that the MDS reports for the whole copyset. Returns whether it
+    /// changed.
     pub fn note_copyset_space(&self, space: SpaceState) -> bool {
         std::mem::replace(&mut *self.copyset_space.lock(), space) != space
     }
@@ -268,7 +277,8 @@ impl CopysetStore {
         self.state().servable()
     }
 
-    /// How far this replica's copy from another one has come, if it has had one.
+    /// The progress of copying this replica's data from another replica, or `None` if no such copy
+    /// has run.
     pub fn copy_progress(&self) -> Option<ogee_proto::mds::CopyProgress> {
         self.progress.lock().report()
     }
@@ -278,7 +288,8 @@ impl CopysetStore {
         self.state().layers.admit_read(at)
     }
 
-    /// Whether reads at the seqs that `order` merges away are refused. True for a deleted layer.
+    /// Whether this copyset already refuses reads at the seqs that `order` merges away. Also true
+    /// if the layer is deleted.
     #[must_use]
     pub fn is_merged(&self, order: &DropVersionHeader) -> bool {
         match self.state().layers.live(order.layer) {
@@ -341,7 +352,8 @@ impl CopysetStore {
             from = next;
             tokio::task::yield_now().await;
         }
-        // The caller may walk through many small layers.
+        // A short walk never yields above. Give other tasks a chance here, because the caller may
+        // walk many small layers in a row.
         tokio::task::consume_budget().await;
     }
 
@@ -393,7 +405,8 @@ impl CopysetStore {
             Ok(())
         })?;
         state.hide_deleted(&ALL_LAYERS, 0);
-        // Only status needs this record, so its damage must not stop the replica.
+        // Ignore errors, because the list of bad pages is needed only for `ogee status` and its
+        // loss must not stop the replica.
         let key = copyset_key(self.id, KIND_BAD_PAGES);
         if let Ok(Some(record)) = meta.get(TABLE_COPYSET, &key) {
             state.bad_pages = BadPages::decode(&key, &record).unwrap_or_default();
@@ -453,8 +466,8 @@ impl CopysetStore {
         self.known_row(&self.state(), loaded, key).loaded()
     }
 
-    /// Runs `inspect` on the locked state. If it asked for rows that are not in memory, drops its
-    /// answer, loads them and tries again.
+    /// Runs `inspect` with the state locked. If `inspect` asked for rows that are not in memory,
+    /// its result is discarded, the rows are loaded, and it runs again.
     pub(crate) async fn with_loaded_rows<T>(
         self: &Arc<Self>,
         inspect: impl Fn(&mut RowReader<'_>) -> T,
@@ -558,7 +571,7 @@ impl CopysetStore {
         rows
     }
 
-    /// Takes the rows of a mask out of the cache.
+    /// Removes a version's rows from the row cache. Bit r of `rows` selects row r.
     pub(super) fn uncache(&self, key: VersionKey, rows: u16) {
         let mut cache = self.process.rows.lock();
         rows_of(rows).for_each(|row| cache.remove(&(self.id, key.row(row))));

@@ -22,7 +22,7 @@ use ogee_disk::meta::prefix_end;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Versions in one step.
+/// The most chunk versions that one step deletes.
 const STEP_VERSIONS: usize = 1024;
 /// A step ends once its blocks touch this many slabs. Each slab adds about 150 bytes to the batch.
 const STEP_SLABS: usize = 8192;
@@ -39,7 +39,7 @@ pub(super) struct DeletionStep {
     pub(super) batch: Batch,
     /// How many versions it deletes.
     pub(super) versions: usize,
-    /// Their blocks.
+    /// The data blocks of the deleted versions, which become free once the batch is durable.
     pub(super) blocks: BlockSet,
 }
 

@@ -29,7 +29,7 @@ pub struct DeltaRequest {
 /// The changes of some columns, as of one instant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delta {
-    /// The last entry whose effects it holds.
+    /// The log position of the delta: its columns reflect exactly the entries up to this one.
     pub pos: LogPos,
     /// The exclusive end of the columns that the delta covers. They start at the request's first
     /// column.
@@ -41,7 +41,8 @@ pub struct Delta {
     /// If true, a column that is missing from `remaining` is empty. If false, such a column has
     /// lost no version.
     pub lists_all: bool,
-    /// The changed pages of each row. A decoded delta has only their [outline](Row::outline).
+    /// The changed pages of each row. After decoding, a row has only the states and write indexes
+    /// of its pages, without checksums or addresses (see [`Row::outline`]).
     pub rows: BTreeMap<RowKey, Row>,
 }
 

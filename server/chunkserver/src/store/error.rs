@@ -1,8 +1,9 @@
 //! [`ChunkStoreError`], and a helper that runs blocking work on other threads.
 //!
-//! Every kind but [`ChunkStoreErrorKind::Busy`] and [`ChunkStoreErrorKind::Fetch`] stops the
-//! replica. Failed disk operations are never retried, except that callers retry on a full disk.
-//! Damaged *pages* are not errors of this type; reads report them in their result.
+//! Callers may retry after [`ChunkStoreErrorKind::Busy`], [`ChunkStoreErrorKind::Fetch`] and
+//! [`ChunkStoreErrorKind::NoSpace`]. Every other kind stops the replica, and a disk operation that
+//! failed for another reason is never retried. Damaged *pages* are not errors of this type; reads
+//! report them in their result.
 
 use super::block_pool::BlockRequest;
 use ogee_disk::{DiskError, DiskErrorKind, StoreError, StoreErrorKind};

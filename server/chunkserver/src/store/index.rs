@@ -103,15 +103,16 @@ fn decode_row(
     Ok(Some(row))
 }
 
-/// Reads the rows of a mask, like [`read_row`]. One that is missing or unreadable gives `None`.
+/// Reads several rows of a version, like [`read_row`]. Bit r of `rows` selects row r. A row that is
+/// missing or unreadable gives `None`.
 pub(crate) fn read_version(
     meta: &dyn MetaStore,
     copyset: CopysetId,
     version: VersionKey,
     rows: u16,
 ) -> Result<Vec<(RowKey, Option<Row>)>> {
-    // Prefer one scan to many point reads, but fall back to those if the scan hits corruption,
-    // because they lose fewer rows.
+    // One scan is cheaper than many point reads. If the scan hits corruption, fall back to point
+    // reads, which fail only for the rows that are really affected.
     let scan = || Ok(meta.scan_prefix(TABLE_ROW, &version.encode(copyset), usize::MAX)?);
     let scanned = if rows.count_ones() > 2 { unless_unreadable(scan())? } else { None };
     let mut scanned = scanned.map(BTreeMap::from_iter);
@@ -125,7 +126,8 @@ pub(crate) fn read_version(
     rows_of(rows).map(|row| version.row(row)).map(read).collect()
 }
 
-/// Deletes a version's record, and the rows of a mask.
+/// Adds the deletion of a version's record and of its rows to the batch. Bit r of `rows` selects
+/// row r.
 pub(crate) fn delete_version(batch: &mut Batch, copyset: CopysetId, key: VersionKey, rows: u16) {
     batch.delete(TABLE_VERSION, &key.encode(copyset));
     for row in rows_of(rows) {
@@ -147,7 +149,9 @@ pub(crate) fn put_row(
             batch.put(TABLE_ROW, &key, &row.patch().encode(&key));
         }
         RowForm::Whole { replaces_patch } => {
-            // A lost row may have left a patch behind.
+            // Delete any old patch, which would otherwise be applied to the new record. Do so even
+            // if we know of none, because an unreadable row that this one replaces may have had a
+            // patch.
             if replaces_patch || row.takes_patches() {
                 batch.delete(TABLE_ROW, &key.encode_patch(copyset));
             }
@@ -253,7 +257,8 @@ pub(crate) fn rebuild_bitmap(meta: &dyn MetaStore) -> Result<BlockSet> {
     tracing::warn!("rebuilding the allocation bitmap from the index");
     let mut blocks = BlockSet::default();
     let mut batch = Batch::new();
-    // The request stays until the last batch, so that a crash causes another rebuild.
+    // Keep the rebuild marker set until the last batch, so that a crash during the rebuild causes
+    // another rebuild.
     request_bitmap_rebuild(&mut batch);
     let write_if_large = |batch: &mut Batch| -> Result<()> {
         if batch.len() >= SCAN_RECORDS {

@@ -19,9 +19,10 @@ pub const TABLE_LAYER: Table = Table::new(17, "layer");
 pub const TABLE_VERSION: Table = Table::new(18, "version");
 /// Per chunk version and row: states, checksums and addresses of its pages, and a patch.
 pub const TABLE_ROW: Table = Table::new(19, "row");
-/// Per slab with blocks that stored rows refer to: which ones.
+/// The allocation bitmap. For each slab, it records which blocks the stored rows refer to.
 pub const TABLE_BITMAP: Table = Table::new(20, "bitmap");
-/// Per slab that was taken from the file system: an empty value.
+/// The slabs that have been allocated in the file system. The key is the slab's number, and the
+/// value is empty.
 pub const TABLE_SLAB: Table = Table::new(21, "slab");
 /// The cleaner's pending work. Losing these records harms no data.
 pub const TABLE_CLEANER: Table = Table::new(29, "cleaner");
@@ -50,7 +51,7 @@ pub struct ChunkKey {
 pub struct VersionKey {
     /// The chunk.
     pub at: ChunkKey,
-    /// The seq its writes carried.
+    /// The volume seq with which this version was written. Each snapshot starts a new seq.
     pub seq: VolumeSeq,
 }
 

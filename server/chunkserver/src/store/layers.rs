@@ -47,13 +47,15 @@ use std::sync::Arc;
 /// A copyset's record of a layer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LayerInfo {
-    /// Lowest attach epoch that may write; 0 when nobody has opened it here.
+    /// The lowest attach epoch that may write to the layer; 0 if no client has opened it in this
+    /// copyset.
     pub fence: AttachEpoch,
-    /// Lowest seq that may write.
+    /// The lowest seq that writes may still use. Versions below it belong to snapshots.
     pub min_seq: VolumeSeq,
     /// Parents to read through to, nearest first.
     pub chain: Arc<[Ancestor]>,
-    /// Makes this record a tombstone: all ids from its own up to this one are deleted.
+    /// If set, this record is a tombstone: all layers from the record's own id up to and including
+    /// this id are deleted.
     pub deleted_through: Option<LayerId>,
     /// Seqs that are no longer readable.
     pub merged: MergedSeqs,
@@ -106,7 +108,8 @@ impl LayerRefusal {
             Self::Fenced => Status::Fenced,
             Self::LayerNotOpen => Status::LayerNotOpen,
             Self::StaleSeq(_) => Status::StaleSeq,
-            // These share one status because clients of every build treat it as final.
+            // These refusals share one status, because clients of every version treat `LayerGone`
+            // as final and do not retry.
             Self::LayerGone | Self::SeqGone(_) | Self::LeftBehind => Status::LayerGone,
             Self::BadRequest => Status::BadRequest,
         }
@@ -231,7 +234,8 @@ impl LayerTable {
     }
 
     /// Checks a read. A read-only client (epoch 0) may read a layer that was never opened here.
-    /// Call this both before and after reading; see the module docs.
+    /// Call this both before and after reading, because a deletion in between could make pages
+    /// wrongly read as zeros.
     pub fn admit_read(&self, at: &LayerHeader) -> Result<(), LayerRefusal> {
         if at.epoch.0 != 0 {
             return self.check_epoch(at.layer, at.epoch).map(|_| ());
@@ -285,7 +289,8 @@ impl LayerTable {
         Ok(())
     }
 
-    /// Raises each ancestor's minimum seq above the seq that the child sees.
+    /// Raises each ancestor's minimum seq above the seq that the child sees, so that a delayed
+    /// write to the ancestor cannot change the data that the child inherits.
     fn protect(&mut self, chain: &[Ancestor]) {
         for ancestor in chain {
             let above = VolumeSeq(ancestor.seq.0.saturating_add(1));
@@ -407,7 +412,7 @@ impl LayerInfo {
     pub fn decode(key: &[u8], record: &[u8]) -> Result<Self> {
         unseal("layer record", key, record, |fields| {
             let info = Self::take(fields)?;
-            // The spans fill the rest of the record.
+            // The number of merged spans is not stored, because they fill the rest of the record.
             let spans = fields.rest().len().div_ceil(MergedSeqs::SPAN_BYTES);
             Ok(Self { merged: MergedSeqs::take(fields, spans)?, ..info })
         })

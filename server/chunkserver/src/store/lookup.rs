@@ -14,7 +14,7 @@ use std::sync::Arc;
 /// Where a page is read from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PageSource {
-    /// No version holds it: zeros.
+    /// No version holds the page, so it reads as zeros.
     Absent,
     /// A version marks the page as zero.
     Zero,
@@ -87,8 +87,9 @@ impl ChunkView {
     }
 }
 
-/// Resolves the `wanted` pages that this version's row holds, and returns the rest. `out[0]`
-/// corresponds to page `first`.
+/// Looks up the `wanted` pages in one version's row, and stores the source of each page that it
+/// holds in `out`, where `out[0]` is page `first`. Returns the pages that must be looked up in
+/// older versions.
 pub fn resolve(
     wanted: PageSet,
     version: VersionKey,

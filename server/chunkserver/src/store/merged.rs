@@ -40,7 +40,8 @@ impl MergedSeqs {
         span.map_or(seq, |span| VolumeSeq(span.end().saturating_add(1)))
     }
 
-    /// The seq after the last merged one, which the layer must have reached; 0 if the set is empty.
+    /// The seq after the highest merged seq, or 0 if none is merged. The layer is known to have
+    /// reached at least this seq.
     pub fn next(&self) -> VolumeSeq {
         VolumeSeq(self.0.last().map_or(0, |span| span.end().saturating_add(1)))
     }
@@ -101,7 +102,8 @@ impl MergedSeqs {
     }
 }
 
-/// The seqs that `order` makes unreadable. With [`NOBODY_READS`], `order.seq` is the layer's last.
+/// The seqs that `order` makes unreadable: those strictly between `after` and `next`. If `next` is
+/// [`NOBODY_READS`], they end at `order.seq`, which is then the layer's last seq.
 const fn between(order: &DropVersionHeader) -> RangeInclusive<u64> {
     let last =
         if order.next.0 == NOBODY_READS.0 { order.seq.0 } else { order.next.0.saturating_sub(1) };

@@ -23,8 +23,8 @@ use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The number of attempts before a read falls back to the write lock, which makes all writes wait
-/// for that read.
+/// The number of times that a read is tried without the write lock. After that it takes the lock,
+/// which guarantees success but makes all writes wait for the read.
 const UNLOCKED_ATTEMPTS: usize = 2;
 
 /// More compressed pages than this are decompressed on another thread. Each takes about 7 µs.
@@ -35,7 +35,7 @@ const INLINE_FRAMES_MAX: usize = 8;
 pub(crate) struct PagesRead {
     /// Where each page came from.
     pub(crate) sources: Vec<PageSource>,
-    /// The pages; zeros where the source says so.
+    /// The content of the pages, back to back. Absent, zero and bad pages are filled with zeros.
     pub(crate) bytes: Bytes,
     /// Indexes of pages that failed verification.
     pub(crate) bad: Vec<usize>,
@@ -53,7 +53,8 @@ impl BlockRun {
     }
 }
 
-/// Groups blocks into runs. Each comes with the index of its page in the buffer.
+/// Groups blocks into runs that can each be read with one request. Each item of `blocks` is a
+/// page's index in the read buffer and the block that holds the page.
 pub(crate) fn block_runs(blocks: impl Iterator<Item = (usize, u64)>) -> SmallVec<[BlockRun; 2]> {
     let mut runs = SmallVec::<[BlockRun; 2]>::new();
     for (i, block) in blocks {
@@ -92,7 +93,8 @@ impl<'a> ReadLayout<'a> {
         let mut frames = vec![];
         for (i, source) in sources.iter().enumerate() {
             let Some(frame) = source.address().and_then(PageAddress::frame) else { continue };
-            // A frame usually begins in the block in which the previous one has ended.
+            // A compressed page usually begins in the block where the previous one ended. Do not
+            // read that block twice.
             further_blocks.pop_if(|last| *last == frame.blocks().start);
             let at = (sources.len() + further_blocks.len()) * PAGE;
             further_blocks.extend(frame.blocks());
@@ -135,7 +137,8 @@ impl CopysetStore {
         }
     }
 
-    /// Like [`CopysetStore::read_pages`], but cold pages need not enter the page cache.
+    /// Like [`CopysetStore::read_pages`], but pages that are not in the page cache may be read with
+    /// direct IO, so that they do not displace cached data.
     pub(crate) async fn read_for_client(
         self: &Arc<Self>,
         view: &ChunkView,
@@ -249,7 +252,7 @@ impl CopysetStore {
         out
     }
 
-    /// Reads the bytes of planned pages and verifies them.
+    /// Reads the pages from `sources`, which a lookup has returned, and verifies their checksums.
     pub(crate) async fn fill(&self, sources: Vec<PageSource>) -> Result<PagesRead> {
         self.fill_by(sources, |_| ReadRoute::Cached).await
     }

@@ -1,8 +1,9 @@
 //! Tracks the log positions of data that a Raft snapshot install has fetched ahead of the replica's
 //! applied position. Does no IO.
 //!
-//! A *column* is all versions of all layers with one chunk index. Only a deletion of layers touches
-//! more than one. So an install can bring each column to a log position of its own.
+//! A *column* is all versions of all layers with one chunk index. Except for the deletion of
+//! layers, no log entry changes the data of more than one column. So an install can bring each
+//! column to a log position of its own.
 //!
 //! Invariant: a column holds the effects of exactly the entries up to its position.
 
@@ -33,7 +34,8 @@ pub(crate) fn take_pos(fields: &mut FieldReader<'_>) -> Result<LogPos> {
 /// The positions of the columns that an install has fetched.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ColumnPositions {
-    /// Each value holds from its column up to the next key.
+    /// Maps the first column of each range to the position of that range, which extends up to the
+    /// next key.
     steps: BTreeMap<u64, Option<LogPos>>,
     highest: Option<LogPos>,
 }
@@ -54,7 +56,8 @@ impl ColumnPositions {
         self.highest
     }
 
-    /// Splits `columns`, which must not be empty, into runs with one position. Yields their starts.
+    /// Splits `columns`, which must not be empty, into ranges that each have a single position.
+    /// Yields the first column and the position of each range.
     pub fn runs(&self, columns: &Columns) -> impl Iterator<Item = (u64, Option<LogPos>)> {
         let later = self.steps.range(columns.start + 1..columns.end);
         let first = (columns.start, self.at(columns.start));
@@ -112,7 +115,8 @@ impl TermEnds {
         &self.0
     }
 
-    /// Whether this history certainly has no entry at `pos`, and will never get one.
+    /// Whether the committed log certainly has no entry at `pos` (that term and index), and never
+    /// will.
     #[must_use]
     pub fn excludes(&self, pos: LogPos) -> bool {
         let (Some(first), Some(last)) = (self.0.first(), self.0.last()) else { return false };

@@ -38,9 +38,9 @@ const NO_SPACE_LOG_EVERY: u64 = 60;
 pub struct StoreCounters {
     /// Reads for clients.
     pub reads: AtomicU64,
-    /// Microseconds that they took.
+    /// Total duration of the client reads, in microseconds.
     pub read_micros: AtomicU64,
-    /// Bytes that they asked for.
+    /// Total bytes that the client reads requested.
     pub read_bytes: AtomicU64,
     /// Writes that clients sent.
     pub writes: AtomicU64,
@@ -58,19 +58,19 @@ pub struct StoreCounters {
     pub repaired_pages: AtomicU64,
     /// Pages that the cleaner moved in order to empty their slabs.
     pub evacuated_pages: AtomicU64,
-    /// Pages that it moved because they are read in sequence.
+    /// Pages that the cleaner moved to make sequentially read data contiguous.
     pub ordered_pages: AtomicU64,
-    /// Pages that it compressed, or packed again.
+    /// Pages that the cleaner compressed, or repacked after they had been compressed.
     pub compressed_pages: AtomicU64,
-    /// Pages that it read in order to compress them, and left as they were.
+    /// Pages that the cleaner tried to compress but left uncompressed.
     pub incompressible_pages: AtomicU64,
     /// The bytes of all pages at the last count, as if none were compressed.
     pub logical_bytes: AtomicU64,
-    /// How much less they took then.
+    /// The bytes that compression saved at the last measurement of disk usage.
     pub saved_bytes: AtomicU64,
-    /// Rows in which it looked for the owners of blocks.
+    /// Rows that the cleaner searched for pages to move.
     pub searched_rows: AtomicU64,
-    /// Chunks that wait to be ordered now.
+    /// The current number of chunks that are waiting for the cleaner to make them contiguous.
     pub unordered_chunks: AtomicU64,
     /// Pauses because a committed entry hit a full disk.
     pub no_space_pauses: AtomicU64,
@@ -97,15 +97,17 @@ pub struct StoreCounters {
 pub enum SpaceState {
     /// There is enough free space.
     Available,
-    /// What is left is kept for guests. Imports, restores and flattens may not allocate.
+    /// Space is low, and the rest is kept for guests. Imports, restores and flattens may not
+    /// allocate.
     Low,
     /// Only operations that allocate nothing are allowed: overwrites, zeros, reads, deletes.
     Full,
 }
 
 impl SpaceState {
-    /// The next state of a disk. To leave a state takes a quarter of the reserve more than its
-    /// threshold, so that it does not flap.
+    /// Returns the disk's new state for this much free space. To leave `Low` or `Full`, the free
+    /// space must exceed that state's threshold by a quarter of the reserve, so that the state does
+    /// not flap.
     #[must_use]
     pub fn next(self, free_bytes: u64, reserve_bytes: u64) -> Self {
         let is_below = |state: Self, threshold: u64| {
@@ -129,14 +131,15 @@ pub struct ChunkStore {
     pub(crate) pool: Arc<BlockPool>,
     /// The allocation bitmap in the metadata store; `None` if a failed batch has left it unknown.
     stored: tokio::sync::Mutex<Option<BlockSet>>,
-    /// They outlive a [`CopysetStore`], as its log does.
+    /// For each copyset, the data blocks that entries in its log refer to. They are kept here
+    /// because the log, and so the need for these blocks, outlives a closed [`CopysetStore`].
     reservations: Mutex<BTreeMap<CopysetId, Arc<Mutex<Reservations>>>>,
     pub(crate) meta: Arc<dyn MetaStore>,
     pub(crate) cold_reads: ColdReads<ogee_proto::data::Buffer>,
     pub(crate) tuning: StoreTuning,
     pub(crate) rows: Mutex<ClockCache<(CopysetId, RowKey), Arc<Row>>>,
     pub(super) row_reads: Arc<ShortReads>,
-    /// The memory of all dirty rows.
+    /// The bytes of memory that the dirty rows of all copysets use.
     pub(crate) dirty_bytes: AtomicU64,
     pub(crate) copysets: Mutex<BTreeMap<CopysetId, Weak<CopysetStore>>>,
     space: Mutex<SpaceState>,
@@ -148,9 +151,11 @@ pub struct ChunkStore {
     pub(super) removing: tokio::sync::Mutex<Throttle>,
     /// The guest activity that the throttles yield to.
     pub(crate) guests: GuestActivity,
-    /// Spaces the fetches of our installs while guests need the link.
+    /// Inserts pauses between the fetches of our installs, to leave network bandwidth to active
+    /// guests.
     pub(crate) link_share: Throttle,
-    /// Sees the requests of clients, and the writes that followers apply.
+    /// Tracks which volumes are using this chunkserver, so that replies can tell a client whether
+    /// it shares the chunkserver with others.
     pub(crate) neighbours: Neighbours,
     pub(crate) unread: UnreadBytes,
     pub(super) cleaner: tokio::sync::Mutex<Cleaner>,
@@ -174,9 +179,12 @@ impl std::fmt::Debug for ChunkStore {
 }
 
 impl ChunkStore {
-    /// Opens the store and recovers its data blocks. [`CopysetStore::load`] reads each copyset.
-    /// `references` are all that the copysets' logs hold beyond [`index::checkpoint_index`]; older
-    /// ones are ignored. Blocks. Fails with [`ChunkStoreError::BlockFileLost`] if data is missing.
+    /// Opens the store and recovers its data blocks. Each copyset is loaded later, by
+    /// [`CopysetStore::load`]. `references` must include all references to data blocks in each
+    /// copyset's log above its [`index::checkpoint_index`], so that those blocks are not reused.
+    /// Older references are ignored.
+    ///
+    /// Does blocking IO. Fails with [`ChunkStoreError::BlockFileLost`] if data is missing.
     pub fn open(
         dir: DataDir,
         meta: Arc<dyn MetaStore>,
@@ -251,8 +259,9 @@ impl ChunkStore {
         Ok(())
     }
 
-    /// Durably writes a batch of rows that have gained the blocks `taken` and then lost `released`,
-    /// together with the allocation bitmap. Waits if the disk is full. Returns `released`, to free.
+    /// Durably writes a batch of rows, together with the matching change to the allocation bitmap:
+    /// the blocks in `taken` are marked as used, and then those in `released` as free. Waits if the
+    /// disk is full. Returns `released`, which the caller may now free in the pool.
     pub(crate) async fn commit(
         &self,
         mut batch: Batch,
@@ -307,13 +316,15 @@ impl ChunkStore {
         tokio::time::sleep(self.tuning.no_space_pause).await;
     }
 
-    /// Makes all that waits for a full disk fail, now and later, so that the process can end.
+    /// Makes every current and future wait for disk space fail, so that the process can exit even
+    /// if the disk is full.
     pub fn stop_waiting(&self) {
         self.is_closing.store(true, Ordering::Relaxed);
         self.open_copysets().iter().for_each(|copyset| copyset.stop_waiting());
     }
 
-    /// Receives the error if the metadata store is damaged. The owner must then retire the disk.
+    /// Receives the error if the metadata store is damaged. The owner must then mark the disk as
+    /// damaged and exit, so that the next start rescues the store.
     pub fn damage(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.damage.subscribe()
     }
@@ -351,13 +362,15 @@ impl ChunkStore {
         Ok(*space)
     }
 
-    /// Checks free space after data was written. Between two periodic checks, a fast writer could
-    /// use up the reserve. Those report a disk that cannot be measured.
+    /// Updates the free-space state after data was written, because a fast writer could use up the
+    /// reserve between two periodic checks. An error is ignored here, since the periodic check
+    /// reports it.
     pub(super) fn note_written(&self) {
         let _ = self.refresh_space();
     }
 
-    /// What a full disk with `free_bytes` must gain to leave that state.
+    /// How many more bytes a full disk with `free_bytes` must free before it stops counting as
+    /// full.
     pub(crate) fn lacking_bytes(&self, free_bytes: u64) -> u64 {
         let reserve = self.tuning.space_reserve_bytes;
         reserve.saturating_add(reserve / 4).saturating_sub(free_bytes)

@@ -9,7 +9,8 @@ use ogee_common::clock::{self, Instant};
 use ogee_proto::mds;
 use std::time::Duration;
 
-/// An install that begins this soon after another one continues its copy.
+/// An install that begins within this time of the previous one counts as part of the same copy, so
+/// the reported progress continues.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
@@ -51,7 +52,8 @@ impl CopyProgress {
         self.install = InstallProgress { total_weight, ..InstallProgress::default() };
     }
 
-    /// Records that a delta of this weight needs so many bytes.
+    /// Records a received delta: its `weight` (the data blocks of its changed versions), and the
+    /// `bytes` that must really be fetched for it.
     pub(crate) const fn plan(&mut self, weight: u64, bytes: usize) {
         self.install.planned_weight = self.install.planned_weight.saturating_add(weight);
         self.install.planned_bytes += bytes as u64;

@@ -104,7 +104,7 @@ impl<'a> FieldReader<'a> {
         number.and_then(|number| number.try_into().ok()).ok_or_else(|| self.error())
     }
 
-    /// Reads a varint, and then so many items. Each must take at least one byte.
+    /// Reads a count as a varint, and then that many items. Each item must take at least one byte.
     pub(crate) fn list<T, C: FromIterator<T>>(
         &mut self,
         mut item: impl FnMut(&mut Self) -> Result<T>,
@@ -156,10 +156,12 @@ pub fn decode_applied(key: &[u8], record: &[u8]) -> Result<Applied> {
     })
 }
 
-/// What recovery must know beyond the checkpoint.
+/// Per-copyset state that a checkpoint stores beside the applied position: the progress of an
+/// install, recent Raft terms, and the progress of compression.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RecoveryRecord {
-    /// The columns that an install has fetched. Empty once the log has reached them all.
+    /// The log positions of the columns that an install has fetched ahead of the applied position.
+    /// Empty once the replica has applied its log up to all of them.
     pub ahead: ColumnPositions,
     /// Where the recent terms of the applied log end.
     pub terms: TermEnds,
@@ -218,7 +220,8 @@ pub struct VersionRecord {
     pub rows: u16,
     /// Largest `last_index` of its rows.
     pub last_index: u64,
-    /// A row awaited repair when the record was stored. The next process queues the rows again.
+    /// Whether one of the version's rows was waiting for repair when the record was stored. If so,
+    /// its rows are queued for repair again after a restart.
     pub needs_repair: bool,
     /// Pages with stored data, whether plain or compressed.
     pub blocks: u16,

@@ -62,7 +62,8 @@ pub fn copy_index(
         }
         versions.into_iter().try_for_each(|version| copy_version(from, to, copyset, version))?;
     }
-    // This also marks the rows that were left out as lost.
+    // Rebuilding the bitmap also stores a placeholder for each row that could not be copied, so
+    // that its pages count as lost instead of absent.
     index::rebuild_bitmap(to)?;
     Ok(given_up)
 }
@@ -94,8 +95,8 @@ fn copy_version(
     let stored = unless_unreadable(from.get(TABLE_VERSION, &key).map_err(Into::into))?.flatten();
     let stored = stored.and_then(|record| VersionRecord::decode(&key, &record).ok());
     let mut derived = VersionRecord { needs_repair: true, ..VersionRecord::default() };
-    // Point reads hit less corruption than a scan, because they skip the SST files that lack the
-    // key.
+    // Read each row by its key. A point read is less likely to hit corruption than a scan, because
+    // it skips the SST files that lack the key.
     for number in rows_of(stored.map_or(u16::MAX, |record| record.rows)) {
         let row_key = version.row(number).encode(copyset);
         let last_index =

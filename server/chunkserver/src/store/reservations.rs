@@ -22,7 +22,8 @@ use std::sync::Arc;
 /// Bytes of an encoded extent.
 const EXTENT_BYTES: usize = 10;
 
-/// A write of whole pages, and the blocks that hold its data.
+/// A *shadow write*: a large write of whole pages whose data went directly to these data blocks
+/// instead of into the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ShadowWrite {
     pub(crate) pos: LogPos,
@@ -133,7 +134,8 @@ impl Reservations {
         }
     }
 
-    /// The blocks that rows have gained since the last durable checkpoint.
+    /// The blocks of the writes that bypassed the log and have been applied since the last durable
+    /// checkpoint.
     pub(crate) fn applied_extents(&self) -> Vec<Extent> {
         let extents = self.0.values().flat_map(|reservation| match reservation {
             Reservation::Applied(shadow) => &shadow.extents[..],

@@ -26,8 +26,8 @@ pub enum FullDiskRole {
     /// The copyset can do without this replica, so it refuses new data and falls behind.
     #[default]
     Spared,
-    /// Like `Spared`, but the replica accepts a Raft snapshot, because that will not make it
-    /// larger.
+    /// Like `Spared`, but the replica still accepts a Raft snapshot, because installing it will not
+    /// increase its size on disk.
     Fitting,
     /// The copyset needs this replica, so it accepts new data for as long as that fits into the
     /// reserve.
@@ -37,7 +37,8 @@ pub enum FullDiskRole {
 #[derive(Debug, Default)]
 pub(super) struct FollowerRoom {
     role: FullDiskRole,
-    /// The blocks that entries in the log may still take, by index.
+    /// For each accepted log entry that is not applied yet, by index: the most data blocks that
+    /// applying it may take.
     promised: BTreeMap<u64, u64>,
     /// The last index of the latest append request if its data did not fit, otherwise 0. Until that
     /// entry is applied, the measured free space does not show that the disk is full.
@@ -68,7 +69,7 @@ impl CopysetStore {
         promised.values().sum()
     }
 
-    /// This may block on a metadata read.
+    /// Whether applying a command may take more disk space. This may block on a metadata read.
     fn adds_data(&self, command: &Command) -> bool {
         match command {
             Command::Write(header, _) => self.needs_space(&header.at),

@@ -56,30 +56,36 @@ pub(crate) const fn is_written(write_index: u64) -> bool {
 pub struct Row {
     /// Raft index of the last entry that changed the row.
     pub last_index: u64,
-    /// The index of the last merge or flatten that added pages with an earlier write index, or 0.
-    /// No later entry has changed the true state of an unsettled page.
+    /// The index of the last merge or flatten that added pages with an older write index to this
+    /// row, or 0. Entries above this index have not changed the true state of the row's unsettled
+    /// pages.
     pub inherited_index: u64,
     /// Pages with a block and a checksum.
     mapped: PageSet,
     zero: PageSet,
     damaged: PageSet,
-    /// One for each mapped page.
+    /// The CRC32C of each page in `mapped`, in page order.
     crcs: SmallVec<[u32; 4]>,
     /// The mapped pages that are compressed, if there are any. The others are *plain*.
     compressed: Option<Box<CompressedPages>>,
-    /// Plain pages with a write index up to this one were tried and found incompressible.
+    /// The cleaner has already tried to compress the uncompressed pages with a write index up to
+    /// this value, so it skips them.
     tried_index: u64,
-    /// Plain pages whose block does not follow that of the page before.
+    /// The uncompressed pages that start an extent, because their block does not directly follow
+    /// the block of the previous page.
     extent_starts: PageSet,
     /// The first block of each extent in `extent_starts`.
     addresses: SmallVec<[u64; 2]>,
-    /// Held pages whose write index is not that of the page before.
+    /// The pages that start a run of equal write indexes. Only these pages have an entry in
+    /// `write_indexes`.
     write_index_starts: PageSet,
     /// The write index for each page in `write_index_starts`.
     write_indexes: SmallVec<[u64; 2]>,
-    /// Pages whose write index has [`UNSETTLED`].
+    /// The pages whose true state is unknown because a row was lost. Their write indexes have the
+    /// [`UNSETTLED`] bit set.
     unsettled: PageSet,
-    /// The pages changed since the row was stored whole; `None` if that record takes no patch.
+    /// The pages that have changed since the row was last stored whole. A checkpoint may store just
+    /// these pages, as a patch. `None` if the row must be stored whole.
     patched: Option<PageSet>,
 }
 
@@ -102,7 +108,7 @@ pub enum PageState {
 }
 
 impl PageState {
-    /// A page that fills a data block.
+    /// The state of an uncompressed page that is stored in `block`.
     pub const fn plain(crc: u32, block: u64) -> Self {
         Self::Data { crc, address: PageAddress::Plain(block) }
     }
@@ -143,7 +149,8 @@ impl Row {
         Self { mapped: PageSet::ALL, crcs: SmallVec::from_slice(crcs), ..row }
     }
 
-    /// Like a [`Row::write`] of zeros to every page. Returns the blocks that they had.
+    /// Marks every page as zero, like calling [`Row::write`] for each. Returns the data blocks that
+    /// the row used before.
     pub(crate) fn zero_all(&mut self, write_index: u64) -> Vec<Extent> {
         let old = std::mem::take(self);
         self.write(0, PageState::Zero, write_index);
@@ -159,7 +166,8 @@ impl Row {
         self.unsettled
     }
 
-    /// Pages that certainly mask older versions.
+    /// The pages that this row is known to hold, as data or zero, and that therefore hide the same
+    /// pages of older versions.
     pub fn settled(&self) -> PageSet {
         self.held().minus(self.unsettled)
     }
@@ -217,7 +225,8 @@ impl Row {
         Some(self.write_indexes[self.write_index_starts.rank(start)])
     }
 
-    /// The pages that a replica may lack if it has applied the entries below `from_index`.
+    /// The pages that the entry at `from_index` or a later one may have changed. A replica that has
+    /// applied only the earlier entries may lack them.
     #[must_use]
     pub fn changed_from(&self, from_index: u64) -> PageSet {
         if self.inherited_index >= from_index {
@@ -272,7 +281,7 @@ impl Row {
         }
     }
 
-    /// Pages that mask older versions.
+    /// The pages that this row holds, as data or zero. They hide the same pages of older versions.
     pub fn held(&self) -> PageSet {
         self.data().union(self.zero)
     }
@@ -306,7 +315,7 @@ impl Row {
             .map_or(0, |all| count(all.pages().len()) - count(all.block_count()))
     }
 
-    /// The blocks that only these pages touch.
+    /// The data blocks that these pages use and no other page of the row shares.
     pub(crate) fn blocks_only_of(&self, pages: PageSet) -> Vec<u64> {
         let mut blocks = Vec::from_iter(pages.iter().filter_map(|page| self.block(page)));
         if let Some(all) = &self.compressed {
@@ -317,7 +326,7 @@ impl Row {
         blocks
     }
 
-    /// Those of `pages` whose write index lies above `index`.
+    /// The subset of `pages` that was written by an entry above `index`.
     pub(crate) fn written_after(&self, pages: PageSet, index: u64) -> PageSet {
         let mut later = PageSet::EMPTY;
         pages.iter().filter(|page| self.write_index(*page) > Some(index)).for_each(|page| {
@@ -379,7 +388,7 @@ impl Row {
 
     /// Roughly the memory that it takes to keep the row.
     pub fn memory_bytes(&self) -> usize {
-        // A vector that grows doubles its capacity.
+        // Round up to a power of two to estimate each vector's capacity, which doubles as it grows.
         size_of::<Self>()
             + MAP_ENTRY_BYTES
             + self.compressed.as_ref().map_or(0, |all| all.memory_bytes())
@@ -538,7 +547,8 @@ impl Row {
     fn take_write_indexes(&mut self, fields: &mut FieldReader<'_>) -> Result<()> {
         self.inherited_index = fields.varint()?;
         let starts = take_pages(fields)?;
-        // Each run of held pages begins with a write index.
+        // Reject a record in which a run of held pages starts without a write index, or in which an
+        // absent page has one.
         if !self.write_index_starts.minus(starts).union(starts.minus(self.held())).is_empty() {
             return Err(fields.error());
         }

@@ -43,11 +43,11 @@ pub struct LayerInventory {
 /// Bytes on the disk of one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LayerSpace {
-    /// Visible at the newest seq.
+    /// Bytes of data that the layer's newest content uses.
     pub newest_bytes: u64,
-    /// Visible only at older seqs.
+    /// Bytes of data that only snapshots, or clones based on them, can still read.
     pub older_bytes: u64,
-    /// Visible to no reader.
+    /// Bytes of data that nothing can read any more, and that will soon be freed.
     pub unread_bytes: u64,
 }
 
@@ -67,7 +67,8 @@ struct CountedVersion {
     rows: u16,
     /// The size of its data blocks.
     bytes: u64,
-    /// [`super::state::Version::reshaped`] before the rows were read.
+    /// The value of [`super::state::Version::reshaped`] before the rows were read. If it has
+    /// changed since, the cached usage is outdated.
     reshaped: u64,
     /// The first seq from `seq` on that is still readable.
     read_at: VolumeSeq,
@@ -76,11 +77,11 @@ struct CountedVersion {
 /// For each layer, the snapshots whose space the MDS wants measured, sorted by seq.
 pub type SpaceQuestions = BTreeMap<LayerId, Arc<[SpaceQuestion]>>;
 
-/// The bytes for each question, unless they are zero.
+/// The measured bytes for each snapshot that the MDS asked about. Results of zero are left out.
 pub type SpaceAnswers = HashMap<SpaceQuestion, u64>;
 
-/// Adds `bytes` of pages that were written at seq `from` and overwritten at seq `until` to the
-/// question that covers this lifetime, if there is one.
+/// Charges `bytes` of pages that were written at seq `from` and overwritten at seq `until` to the
+/// snapshot in `asked` whose question covers that lifetime, if there is one.
 fn book(answers: &mut SpaceAnswers, asked: &[SpaceQuestion], from: u64, until: u64, bytes: u64) {
     if let Some(last) = asked[..asked.partition_point(|question| question.seq < until)].last()
         && (last.first..=last.seq).contains(&from)
@@ -91,7 +92,7 @@ fn book(answers: &mut SpaceAnswers, asked: &[SpaceQuestion], from: u64, until: u
     }
 }
 
-/// The usage of a chunk, and what it depends on.
+/// The cached disk usage of a chunk, and the inputs from which it was calculated.
 #[derive(Debug, Default)]
 struct CountedChunk {
     versions: Vec<CountedVersion>,
@@ -115,7 +116,8 @@ fn pages(set: &[PageSet]) -> u64 {
     page_count(set) as u64 * u64::from(PAGE_BYTES)
 }
 
-/// The rows that are in more than one of these masks.
+/// Takes a row bitmask for each version of a chunk, and returns the mask of the rows that exist in
+/// more than one version.
 fn shared_rows(masks: impl Iterator<Item = u16>) -> u16 {
     masks.fold((0, 0), |(seen, shared), mask| (seen | mask, shared | (seen & mask))).1
 }
@@ -149,7 +151,8 @@ impl CopysetStore {
         self.space_with(cache, throttle, &SpaceQuestions::new(), &mut SpaceAnswers::new()).await
     }
 
-    /// Like [`Self::space`], and adds what single snapshots hold to `answers`.
+    /// Like [`Self::space`], but also measures the individual snapshots that the MDS has asked
+    /// about, and adds the results to `answers`.
     pub async fn space_with(
         self: &Arc<Self>,
         cache: &mut SpaceCache,

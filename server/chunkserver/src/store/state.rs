@@ -40,7 +40,8 @@ const REPAIR_QUEUE_ROWS_MAX: usize = 65_536;
 const LOST_ROWS_MAX: usize = 256;
 /// Queued rows to try before moving on to the next copyset. A hung replica costs seconds per row.
 const REPAIR_BATCH_ROWS: usize = 4;
-/// Columns that one step of an install looks at.
+/// The most columns (chunk indexes) that one step of an install examines, so that a step does not
+/// stall the event loop.
 const WINDOW_COLUMNS: usize = 4096;
 
 /// A chunk version in memory.
@@ -61,7 +62,7 @@ pub(crate) struct Version {
 }
 
 impl Version {
-    /// The last index of a row, or a higher one.
+    /// An upper bound on the index of the last entry that changed a row.
     pub(crate) fn row_index(&self, row: u8) -> u64 {
         self.row_indexes.as_ref().map_or(self.record.last_index, |all| all[usize::from(row)])
     }
@@ -72,7 +73,8 @@ impl Version {
     }
 }
 
-/// The last entries that have touched a column.
+/// The log indexes of the last changes to a column (all versions with one chunk index). An install
+/// uses them to skip unchanged columns.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct ColumnMarks {
     /// Index of the last change to a row.
@@ -98,18 +100,21 @@ pub(crate) struct CopysetState {
     repair_queue: BTreeSet<RowKey>,
     /// Round-robin cursor into `repair_queue`, so that unrepairable rows do not starve the others.
     repair_cursor: Option<RowKey>,
-    /// For queued rows whose repair has failed: when to try again, and the pause after that.
+    /// For each queued row whose repair has failed: when to try again, and the pause to use if that
+    /// attempt fails too.
     repair_pauses: BTreeMap<RowKey, (Instant, Duration)>,
-    /// A row could not be read, so the bitmap may keep blocks that nothing refers to.
+    /// Whether a row was found unreadable. Its blocks are then unknown, so the allocation bitmap
+    /// may keep blocks that nothing refers to.
     pub(crate) has_lost_rows: bool,
     pub(crate) applied: Applied,
-    /// The position in the metadata store.
+    /// The applied position as of the last durable checkpoint.
     pub(crate) checkpointed: Applied,
     pub(crate) recovery: RecoveryRecord,
     /// The leader proposes no writes to this row until the given time, so that a repair can find
     /// the replicas in the same state.
     pub(crate) quiesced: Option<(RowKey, Instant)>,
-    /// One for each running comparison of replicas.
+    /// One digest history for each running comparison of replicas. Every change to a row that is
+    /// being compared is recorded there.
     pub(crate) histories: Vec<Weak<Mutex<DigestHistory>>>,
     pub(crate) layers: LayerTable,
     pub(super) bad_pages: BadPages,
@@ -120,14 +125,14 @@ pub(crate) struct CopysetState {
     newest_seqs: BTreeMap<LayerId, VolumeSeq>,
     /// The keys of `chunks`, by column.
     by_column: BTreeSet<(ChunkIndex, LayerId)>,
-    /// For each column that has had a version in this process.
+    /// The last changes to each column that has had a version since this process started.
     marks: BTreeMap<ChunkIndex, ColumnMarks>,
     /// Removals of versions are tracked only above this log index, because a restart or an install
     /// loses the earlier history.
     pub(crate) removals_known_after: u64,
     pub(crate) dirty_rows: HashMap<RowKey, Arc<Row>>,
     pub(crate) dirty_versions: BTreeSet<VersionKey>,
-    /// The memory of `dirty_rows`.
+    /// The bytes of memory that `dirty_rows` uses.
     pub(crate) dirty_bytes: u64,
     /// Versions for the next checkpoint to delete, each with the mask of its rows.
     pub(crate) removed: BTreeMap<VersionKey, u16>,
@@ -137,11 +142,12 @@ pub(crate) struct CopysetState {
     pub(crate) released: Vec<Extent>,
     /// The number of blocks in `released`, plus those that the running checkpoint will free.
     released_blocks: u64,
-    /// Since when freed space or a rewrite has waited for a checkpoint.
+    /// When a checkpoint was first requested, to free space or to make a repair or move durable.
+    /// `None` if no request is pending.
     pub(crate) checkpoint_wanted_since: Option<Instant>,
     /// Chunks in which a version may hold pages that nobody can read ([`super::compaction`]).
     pub(crate) unswept: BTreeSet<ChunkKey>,
-    /// Layers in which any chunk may hold such pages.
+    /// Layers all of whose chunks must be checked for pages that nobody can read.
     pub(crate) unswept_layers: BTreeSet<LayerId>,
     clock: u64,
     /// This copyset's share of the process-wide counts of dirty bytes and released blocks.
@@ -204,7 +210,8 @@ impl CopysetState {
         }
     }
 
-    /// Queues a layer's chunks for a sweep after some of its seqs became unreadable.
+    /// Queues all chunks of a layer to be checked for pages that nobody can read any more. Call it
+    /// after some of the layer's seqs have become unreadable.
     pub(crate) fn sweep_layer(&mut self, layer: LayerId) {
         if self.has_chunks(layer) {
             self.unswept_layers.insert(layer);
@@ -221,8 +228,8 @@ impl CopysetState {
         self.chunks.range(ChunkKey::all_of(&(layer..=layer))).next().is_some()
     }
 
-    /// Hides the versions of those of these layers that have a tombstone, as of the entry at
-    /// `index`. Checkpoints then delete them.
+    /// For each deleted layer among `ids`, hides its versions from all lookups, as of the entry at
+    /// `index`. Later checkpoints delete them from the disk.
     pub(crate) fn hide_deleted(&mut self, ids: &RangeInclusive<LayerId>, index: u64) {
         for layer in self.layers_with_data(ids) {
             if self.layers.is_gone(layer) {
@@ -258,7 +265,8 @@ impl CopysetState {
     /// Removes a version from memory, and has the next checkpoint delete its records. The caller
     /// must release or reassign its blocks.
     pub(crate) fn remove_version(&mut self, key: VersionKey) {
-        // The entry that is being applied.
+        // The removal belongs to the entry that is being applied, which is the one after the
+        // applied index.
         let Some(rows) = self.forget_version(key, self.applied_index() + 1) else { return };
         *self.removed.entry(key).or_default() |= rows;
         self.want_checkpoint();
@@ -272,7 +280,8 @@ impl CopysetState {
         if versions.is_empty() {
             self.chunks.remove(&key.at);
             self.by_column.remove(&(key.at.chunk, key.at.layer));
-            // Only a leader sweeps, so on a follower this entry would otherwise never be removed.
+            // The chunk is gone, so take it out of `unswept`. Only a leader processes that set, so
+            // on a follower the chunk would otherwise stay in it forever.
             self.unswept.remove(&key.at);
         }
         for row in rows_of(version.record.rows) {
@@ -315,7 +324,8 @@ impl CopysetState {
         self.dirty_rows.remove(&key).inspect(|row| self.dirty_bytes -= row.memory_bytes() as u64)
     }
 
-    /// Changes a row, which starts from `clean` unless it is dirty. Creates its version if needed.
+    /// Applies a change to a row and marks the row as dirty. If the row is not dirty yet, the
+    /// change starts from the row that `clean` returns. Creates the row's version if needed.
     pub(crate) fn change_row(
         &mut self,
         key: RowKey,
@@ -345,7 +355,8 @@ impl CopysetState {
         }
         record.last_index = record.last_index.max(row.last_index);
         let blocks = (usize::from(record.blocks) + row.mapped().len()).saturating_sub(mapped.len());
-        // The blocks of lost rows count too, until the bitmap is rebuilt.
+        // Saturate instead of asserting that the count fits, because it still includes the former
+        // blocks of unreadable rows until the bitmap is rebuilt.
         record.blocks = u16::try_from(blocks).unwrap_or(u16::MAX);
         record.saved_blocks = record.saved_blocks.saturating_add(row.saved_blocks() - saved_blocks);
         if row.mapped() != mapped || row.held() != held {
@@ -363,7 +374,7 @@ impl CopysetState {
         self.dirty_versions.insert(key.version);
     }
 
-    /// Has the next checkpoint free blocks that no row refers to any more.
+    /// Marks blocks that no row refers to any more, so that the next checkpoint frees them.
     pub(crate) fn release(&mut self, extent: Extent) {
         self.released_blocks += block_count(&extent);
         push_extent(&mut self.released, extent);
@@ -387,7 +398,7 @@ impl CopysetState {
         self.checkpoint_wanted_since.get_or_insert_with(clock::now);
     }
 
-    /// Those of these chunks that have versions, in order.
+    /// The chunks in this range that have versions, with those versions, in order.
     pub(crate) fn chunks(
         &self,
         keys: RangeInclusive<ChunkKey>,
@@ -406,7 +417,7 @@ impl CopysetState {
         })
     }
 
-    /// Those of these layers that have versions, in order.
+    /// The layers in this range that have versions, in order.
     pub(crate) fn layers_with_data(&self, ids: &RangeInclusive<LayerId>) -> Vec<LayerId> {
         let from = |id| Some(self.chunks(ChunkKey::all_of(&(id..=*ids.end()))).next()?.0.layer);
         let next = |layer: &LayerId| from(LayerId(layer.0.checked_add(1)?));
@@ -421,7 +432,8 @@ impl CopysetState {
         })
     }
 
-    /// About how many entries its largest map has.
+    /// Roughly the number of entries in the state's largest map, as an estimate of the cost of
+    /// dropping it.
     pub(super) fn size(&self) -> usize {
         self.chunks.len().max(self.marks.len())
     }
@@ -432,7 +444,7 @@ impl CopysetState {
         columns.start..beyond.map_or(columns.end, |(chunk, _)| chunk.0.into())
     }
 
-    /// Those of `columns` that have or had a version, in order.
+    /// The columns in this range that have or had a version, in order.
     pub(crate) fn columns(
         &self,
         columns: Columns,
@@ -457,7 +469,8 @@ impl CopysetState {
         all.filter(move |(key, _)| Some(*key) > cursor)
     }
 
-    /// The last entry whose effects a column holds.
+    /// The last log entry whose effects a column holds. After an install, it can be later than the
+    /// applied position.
     pub(crate) fn position_of(&self, chunk: ChunkIndex) -> Option<LogPos> {
         self.applied.pos.max(self.recovery.ahead.of(chunk))
     }
@@ -496,7 +509,8 @@ impl CopysetState {
         rows.filter(|key| after.is_none_or(|after| *key > after)).take(limit).collect()
     }
 
-    /// Versions to look through for a view, in order.
+    /// The versions in which a read through `view` looks for a page, in lookup order: newest first,
+    /// and then those of the ancestors.
     pub(crate) fn sources(&self, view: &ChunkView) -> SmallVec<[VersionKey; 8]> {
         if let ChunkView::Version(key) = view {
             return SmallVec::from_slice(&[*key]);
@@ -543,8 +557,8 @@ impl CopysetState {
     }
 
     /// Like [`CopysetState::put_off_repair`], for a row that no peer can repair. If the queue is
-    /// long, the row is dropped from it so that repairable rows are not crowded out, unless the
-    /// list of bad pages has it. Reads and scrubs find it again.
+    /// long, the row is removed from it so that repairable rows are not crowded out, unless the row
+    /// is on the list of bad pages. A read or scrub will queue a removed row again.
     pub(crate) fn note_lost(&mut self, key: RowKey, pause_max: Duration) {
         if self.repair_queue.len() > LOST_ROWS_MAX && !self.bad_pages.has(key) {
             self.repair_queue.remove(&key);
@@ -617,7 +631,8 @@ impl CopysetState {
         self.applied.pos.map_or(0, |p| p.index)
     }
 
-    /// Whether reads may be answered: loaded, and no column is ahead of the log.
+    /// Whether the replica may serve reads: it is loaded, and it holds no installed data that is
+    /// newer than its applied position.
     pub(crate) fn servable(&self) -> bool {
         self.loaded && self.recovery.ahead.highest().is_none()
     }
@@ -637,7 +652,7 @@ impl CopysetState {
     }
 }
 
-/// Numbers of the rows in a mask.
+/// The row numbers in a bitmask, in which bit r stands for row r.
 pub(crate) fn rows_of(mask: u16) -> impl Iterator<Item = u8> {
     (0..16u8).filter(move |r| mask >> r & 1 == 1)
 }

@@ -14,8 +14,9 @@ use std::time::Duration;
 /// Background work that competes with guests pauses for this multiple of its run time, so it gets
 /// an eighth of the time.
 const BACKGROUND_REST: u32 = 7;
-/// Longest such pause, so that the work finishes even on the busiest machine. Far below
-/// `RAFT_FETCH_TIMEOUT`, because a Raft snapshot fetch also waits out the sender's pause.
+/// Upper limit of that pause, so that background work finishes even on the busiest machine. It must
+/// stay far below `RAFT_FETCH_TIMEOUT`, because a fetch from another replica also waits for that
+/// replica's pause.
 const BACKGROUND_REST_MAX: Duration = Duration::from_millis(500);
 
 /// Counts the guest requests that this process served: reads, and writes on all its replicas.
@@ -104,8 +105,8 @@ impl Throttle {
         WorkBatch { throttle: self, guests, served: guests.count(), since: clock::now() }
     }
 
-    /// Delays callers by another `time`, but not beyond `BACKGROUND_REST_MAX` from now. The rests
-    /// of many batches must not add up to a timeout.
+    /// Delays the next callers by a further `time`, but not beyond `BACKGROUND_REST_MAX` from now.
+    /// Without that limit, the pauses after many batches could add up and make a caller time out.
     fn rest(&self, time: Duration) {
         let now = clock::now();
         let mut free_at = self.free_at.lock();

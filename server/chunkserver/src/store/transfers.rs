@@ -25,9 +25,11 @@ use std::time::Duration;
 
 /// Versions whose rows are loaded together.
 const BATCH_VERSIONS: usize = 32;
-/// A request returns after gathering for this long, well before the receiver's timeout.
+/// A request for a delta returns after gathering rows for this long, even if the delta is
+/// incomplete, so that the receiver does not time out. The receiver then asks again.
 const GATHER_TIME_MAX: Duration = Duration::from_millis(500);
-/// A delta lists at most about `LISTED_PER_PAGE * delta_pages` remaining versions.
+/// Bounds the size of a delta: its list of the versions that still exist has at most about
+/// `LISTED_PER_PAGE * delta_pages` entries.
 const LISTED_PER_PAGE: usize = 16;
 /// A receiver that is silent for this long is assumed dead. The limit is high because a low rate
 /// limit can pause a receiver for minutes.
@@ -74,14 +76,16 @@ enum Stage {
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     last_id: u64,
-    /// Each with the time of its last request.
+    /// The open transfers by id, each with the time of its last request.
     open: BTreeMap<u64, (Instant, Stage)>,
-    /// Blocks that checkpoints have freed, and that a transfer still needs.
+    /// Blocks that checkpoints have released, but that must not be reused yet because an open
+    /// transfer still reads them.
     pub(super) withheld: BlockSet,
 }
 
 impl Transfers {
-    /// Keeps those of `blocks` that a transfer needs. Returns the others, to free.
+    /// Takes blocks that a checkpoint is about to free, and holds back those that an open transfer
+    /// still reads. Returns the rest, which the caller may free.
     pub(super) fn withhold(&mut self, mut blocks: BlockSet) -> BlockSet {
         for (_, stage) in self.open.values() {
             let Stage::Frozen(frozen) = stage else { continue };
@@ -146,7 +150,8 @@ fn changes_of(rows: &mut RowReader<'_>, key: VersionKey, from_index: u64) -> Ver
 }
 
 impl CopysetStore {
-    /// The sum of the weights of the deltas that would answer `request` now.
+    /// Estimates the size of a copy: the number of data blocks in all versions that have changes
+    /// which the requester lacks.
     pub(crate) async fn delta_weight(&self, request: &DeltaRequest) -> u64 {
         let mut weight = 0;
         let mut rest = request.columns.clone();
@@ -190,7 +195,8 @@ impl CopysetStore {
         self.close_transfers(|_, used_at| used_at.elapsed() > IDLE_MAX);
     }
 
-    /// Ends all transfers if that frees blocks. Their receivers ask again.
+    /// Closes all transfers if they are holding back any blocks, in order to free those blocks. The
+    /// receivers then request their deltas again.
     pub(super) fn free_withheld_blocks(&self) {
         let withholds = self.transfers.lock().withheld.count() > 0;
         self.close_transfers(|_, _| withholds);
@@ -254,7 +260,9 @@ impl CopysetStore {
         Ok(keys.len() == BATCH_VERSIONS)
     }
 
-    /// Completes a delta between two entries. Only what has changed since the gathering is loaded.
+    /// Completes a delta under the write lock, so that it matches exactly one log position. Only
+    /// the rows that have changed since they were gathered are loaded again, which keeps the lock
+    /// short.
     async fn freeze(self: &Arc<Self>, id: u64, gathering: Gathering) -> Result<()> {
         let Gathering { request, mut columns, mut versions, .. } = gathering;
         let _guard = self.write_lock.lock().await;

@@ -12,7 +12,7 @@ const DIRTY_ROW_BYTES_MAX: u64 = 160 << 20;
 const WRITEBACK_BYTES: usize = 512 << 10;
 /// Pause before retrying the write of a committed entry on a full disk.
 const NO_SPACE_PAUSE: Duration = Duration::from_millis(500);
-/// Pages that may be moved to free a chunk version that is no longer read on its own: 1 MiB.
+/// The default of `StoreTuning::fold_pages`: 1 MiB of data.
 const FOLD_PAGES: usize = 256;
 
 /// Tunable limits. Daemons use the defaults; tests use small values.
@@ -35,11 +35,13 @@ pub struct StoreTuning {
     pub bypass_bytes_min: Option<u32>,
     /// For tests with little data: run the cleaner even if it gains almost nothing.
     pub cleans_eagerly: bool,
-    /// A version with at most this many needed pages is merged into the next one.
+    /// If newer versions hide all but at most this many pages of a chunk version, the remaining
+    /// pages are merged into the next version, and the old version is removed.
     pub fold_pages: usize,
-    /// A step of a deletion ends with the version at which it reaches this many rows.
+    /// One step of a deletion stops after the version that brings it to this many rows.
     pub deletion_rows: u32,
-    /// A delta for an install ends with the column in which it reaches this many pages; at least 1.
+    /// A delta for an install stops after the column that brings it to this many pages. Must be at
+    /// least 1.
     pub delta_pages: usize,
     /// Pages in one answer to an install; 1 to 256.
     pub fetch_pages: usize,
@@ -72,8 +74,9 @@ impl Default for StoreTuning {
             writeback_bytes: 16 << 10,
             headroom_bytes: 2 << 20,
             bypass_bytes_min: Some(8 << 10),
-            // Only on some chunkservers, because an eager cleaner reads so much that no corruption
-            // would stay undetected for long.
+            // Enable the eager cleaner on only some simulated chunkservers. It reads so much data
+            // that it would find all corruption at once, and undetected corruption would never be
+            // tested.
             cleans_eagerly: ogee_common::rng::share() < 0.4,
             deletion_rows: 2,
             delta_pages: 16,

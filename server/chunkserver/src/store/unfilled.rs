@@ -22,8 +22,8 @@ use ogee_proto::data::{ChunkPages, MarkLostHeader};
 use std::sync::Arc;
 
 impl CopysetStore {
-    /// The entry for the pages of a chunk that its layer lacks at seq `needed`, within the volume's
-    /// first `size_bytes`. `None` if there are none.
+    /// Builds the entry that marks as lost all pages of a chunk that its layer lacks at seq
+    /// `needed`, within the first `size_bytes` of the volume. Returns `None` if no page is missing.
     pub async fn unfilled(
         self: &Arc<Self>,
         at: ChunkKey,

@@ -8,9 +8,10 @@ use ogee_common::id::LayerId;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 
-/// Unread bytes of a layer that one chunkserver caches.
+/// After this many bytes of large writes to a layer without any read of it, further large writes to
+/// that layer bypass the page cache.
 const CACHED_BYTES_MAX: u64 = 64 << 20;
-/// Beyond this many layers, all counts start again.
+/// When more layers than this are tracked, all counts are reset, to bound memory use.
 const LAYERS_MAX: usize = 1024;
 
 /// For each layer, the bytes of shadow writes that this chunkserver has made as a leader since it

@@ -30,8 +30,8 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 /// A write with more extents goes through the page cache, because direct IO would wait for each
 /// extent in turn.
 const DIRECT_EXTENTS_MAX: usize = 2;
-/// A smaller write goes through the page cache, which joins it with its neighbours. Copying it
-/// costs less than a request of its own to the device.
+/// A write of fewer bytes than this goes through the page cache, where the kernel can merge it with
+/// adjacent writes. Copying it there costs less than a separate request to the device.
 const DIRECT_BYTES_MIN: usize = 256 << 10;
 
 /// A shadow write that is about to start.
@@ -72,7 +72,8 @@ struct ShadowBatch {
     done: oneshot::Sender<ShadowOutcome>,
 }
 
-/// Performs those shadow writes that get blocks, and flushes them together. Blocks.
+/// Allocates blocks for each job, writes its data, and flushes once for all of them. A job that
+/// gets no blocks is left out of the result. Does blocking IO.
 fn write_shadow_data(
     pool: &Arc<BlockPool>,
     batches: Vec<Vec<ShadowJob>>,
@@ -136,7 +137,7 @@ impl ChunkStore {
         };
         self.note_written();
         for (done, outcome) in senders.into_iter().zip(outcomes) {
-            // Only the end of the process cancels a shadow write.
+            // The receiver is gone only if the process is exiting, so ignore a failed send.
             let _ = done.send(outcome);
         }
     }
@@ -155,7 +156,8 @@ impl CopysetBypass {
         Self { store, is_leader: AtomicBool::new(true) }
     }
 
-    /// The header of a large write of whole pages.
+    /// Returns the command's header if the command may bypass the log, which requires a large write
+    /// of whole pages.
     fn eligible(&self, command: &Bytes) -> Option<WriteHeader> {
         let is_large = command.len() >= self.store.process.tuning.bypass_bytes_min? as usize;
         if !is_large || command.first() != Some(&(Opcode::Write as u8)) {
@@ -217,8 +219,9 @@ impl CopysetStore {
             // turn. Write its data only once.
             let is_new = self.reservations.lock().is_pending(*pos)
                 && !jobs.iter().any(|job| job.pos == *pos);
-            // Every replica has verified the data on arrival; a follower by `WalBypass::checksum`.
-            // The leader acknowledges the write, so it verifies it again.
+            // Every replica has already verified the data when it arrived. The leader verifies it
+            // once more before writing it, because the leader is the one that acknowledges the
+            // write to the client.
             if !is_new || (is_leader && self.fail_if_damaged(pos.index, command)) {
                 continue;
             }
@@ -251,8 +254,9 @@ impl CopysetStore {
         is_damaged
     }
 
-    /// Returns the shadow write, if any, of the entry about to be applied. Waits for it to
-    /// complete, even if a majority already has the entry.
+    /// Returns the blocks that already hold the data of the entry at `pos`, if that entry bypassed
+    /// the log. If the local write is still running, this waits for it, even though a majority may
+    /// already have committed the entry.
     pub(crate) async fn shadow(&self, pos: LogPos) -> Option<Arc<ShadowWrite>> {
         loop {
             let done = self.shadow_done.notified();

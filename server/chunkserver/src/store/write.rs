@@ -75,7 +75,7 @@ impl<'a> NewPage<'a> {
     }
 }
 
-/// Splits a list of a chunk's pages where the row changes.
+/// Groups a sorted list of a chunk's pages by the row that they belong to.
 fn by_row<T>(pages: &[(u32, T)]) -> impl Iterator<Item = (u8, &[(u32, T)])> {
     let rows = pages.chunk_by(|(a, _), (b, _)| row_of(*a).0 == row_of(*b).0);
     rows.map(|in_row| (row_of(in_row[0].0).0, in_row))
@@ -85,7 +85,8 @@ pub(crate) fn pages_of(at: &LayerHeader) -> Range<u32> {
     at.offset / PAGE_BYTES..(at.offset + at.len).div_ceil(PAGE_BYTES)
 }
 
-/// The first and the last page of a range, as far as the range covers only a part of them.
+/// The pages that a request covers only in part. There are at most two: its first and its last
+/// page.
 pub(crate) fn partial_pages(at: &LayerHeader) -> impl Iterator<Item = u32> + use<> {
     let [first, last] = [at.offset, at.offset + at.len]
         .map(|edge| (!edge.is_multiple_of(PAGE_BYTES)).then_some(edge / PAGE_BYTES));
@@ -161,9 +162,9 @@ impl CopysetStore {
         for page in pages_of(at).filter(|p| !whole.contains(p)) {
             let (source, mut old) = self.old_page(guard, at, page).await?;
             if source.is_zero() {
-                // Mark the page anyway. A replica that has lost a row cannot know that the page
-                // reads as zeros and will write it, and all replicas must end up with the same
-                // versions.
+                // The page already reads as zeros, but mark it as zero anyway. A replica that has
+                // lost the row cannot know this and will write the page, and all replicas must end
+                // up with the same versions.
                 marked.push(page);
             } else {
                 let start = at.offset.max(page * PAGE_BYTES) - page * PAGE_BYTES;
@@ -179,7 +180,8 @@ impl CopysetStore {
         self.store_pages(guard, index, target, &mut pages).await
     }
 
-    /// Whether zero marks are needed because this version, an older one or a parent may hold data.
+    /// Whether zeroing must store zero marks. They are needed if this version, an older version or
+    /// an ancestor layer may hold data that has to be hidden.
     fn must_mask(&self, at: &LayerHeader, target: VersionKey) -> bool {
         let state = self.state();
         let has_chain = state.layers.get(at.layer).is_some_and(|l| !l.chain.is_empty());
@@ -324,8 +326,8 @@ impl CopysetStore {
         Ok(())
     }
 
-    /// Returns the clean row on which a change builds, and removes it from the cache, where it
-    /// would become stale.
+    /// Returns the stored form of a row that is about to be changed, and removes it from the row
+    /// cache, where it would become stale.
     pub(crate) fn take_clean_row(&self, loaded: &LoadedRows, key: RowKey) -> Arc<Row> {
         self.process.rows.lock().remove(&(self.id, key));
         loaded.get(&key).map(|(_, row)| Arc::clone(row)).unwrap_or_default()
@@ -351,7 +353,7 @@ impl CopysetStore {
         }
     }
 
-    /// Has the entry at `index` create an empty row, unless the row exists.
+    /// Creates an empty row on behalf of the entry at `index`, unless the row exists.
     pub(crate) fn ensure_row(&self, index: u64, key: RowKey, loaded: &LoadedRows) {
         let mut state = self.state();
         if matches!(self.known_row(&state, loaded, key), RowLookup::Absent) {
@@ -376,7 +378,8 @@ impl CopysetStore {
         let mut old_blocks = SmallVec::<[Extent; 4]>::new();
         for (row, in_row) in by_row(pages) {
             let key = target.row(row);
-            // Otherwise the change would start from an empty row, and drop all its other pages.
+            // An existing row must be dirty or loaded. Otherwise the change would start from an
+            // empty row, and lose all the row's other pages.
             assert!(
                 state.dirty_rows.contains_key(&key)
                     || loaded.contains_key(&key)
@@ -459,7 +462,8 @@ impl CopysetStore {
     /// a chunk in one message.
     #[must_use]
     pub fn has_too_many_versions(&self, at: &LayerHeader) -> bool {
-        /// Four times the snapshots that a volume can have.
+        /// The limit is four times the number of snapshots that a volume can have, so normal use
+        /// never reaches it.
         const VERSIONS_MAX: usize = 16_384;
         self.state().versions(Self::target(at).at).len() >= VERSIONS_MAX
     }

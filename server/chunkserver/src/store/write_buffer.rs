@@ -17,7 +17,8 @@ pub(crate) struct PageBatch {
     bytes: Vec<u8>,
     /// Where each block's page begins in `bytes`.
     offsets: BTreeMap<u64, usize>,
-    /// Blocks to free after this write-back. Before, it could overwrite their next content.
+    /// Blocks that are no longer needed, but may be freed only after this write-back. If one were
+    /// reused earlier, the write-back could overwrite its new content.
     pub(crate) abandoned: Vec<Extent>,
 }
 
@@ -62,12 +63,13 @@ impl WriteBuffer {
         self.filling.bytes.len()
     }
 
-    /// The batch of a write-back that has failed.
+    /// The batch of the last write-back if that failed, so that it can be written again.
     pub(crate) fn unfinished(&self) -> Option<Arc<PageBatch>> {
         self.writing.clone()
     }
 
-    /// Begins the write-back of all that waits. The one before must have ended.
+    /// Takes all waiting pages as the batch for a write-back. The previous write-back must have
+    /// ended.
     pub(crate) fn begin_writeback(&mut self) -> Arc<PageBatch> {
         assert!(self.writing.is_none(), "one write-back at a time");
         // The next batch will be about as large, and growing it would copy the pages again.

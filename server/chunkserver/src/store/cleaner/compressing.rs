@@ -1,8 +1,9 @@
-//! [`ColdCompressor`]: compresses the pages below each copyset's cold mark.
+//! [`ColdCompressor`]: compresses cold pages, which are the pages whose write index is at or below
+//! their copyset's *cold mark*.
 //!
-//! The leader moves the mark through the log, and each replica follows at its own pace. Invariants:
-//! only pages below the mark are ever compressed, and a pass looks only at the rows that have
-//! changed since the mark of the previous one.
+//! The leader advances the mark with log entries, and each replica compresses at its own pace.
+//! Invariants: only cold pages are ever compressed, and a pass looks only at the rows that have
+//! changed since the mark of the previous pass.
 
 use super::moves::MoveOutcome;
 use crate::store::copyset_store::CopysetStore;
@@ -18,7 +19,7 @@ use std::sync::{Arc, Weak};
 /// Rows that one step searches.
 const SEARCHED_ROWS: usize = 128;
 
-/// One walk through one replica.
+/// One pass over a replica's rows, which compresses the pages up to `cold_index`.
 struct Pass {
     /// A reference rather than the copyset's id, because the pass must start again if the replica
     /// is replaced.
@@ -50,8 +51,8 @@ impl ColdCompressor {
         Some(Pass { copyset, cold_index, cursor: None, rows: VecDeque::new() })
     }
 
-    /// Reads about a row's worth of pages, and returns how many. Returns `None` if there is nothing
-    /// to do, or no room.
+    /// Compresses roughly one row's worth of pages, and returns how many pages it read. Returns
+    /// `None` if there is nothing to compress or no space for the result.
     pub(super) async fn step(&mut self, store: &ChunkStore) -> Result<Option<u64>> {
         if self.pass.is_none() {
             self.pass = self.begin_pass(store);
@@ -69,7 +70,8 @@ impl ColdCompressor {
             let mut keys = copyset.rows_after(pass.cursor, SEARCHED_ROWS);
             pass.cursor = keys.last().copied();
             if keys.is_empty() {
-                // The next checkpoint stores this together with the rows.
+                // Record that the pass is complete. The next checkpoint stores this together with
+                // the changed rows, so a crash cannot keep one without the other.
                 copyset.state().recovery.compressed_index = cold_index;
                 self.pass = None;
                 return Ok(Some(0));
@@ -102,7 +104,7 @@ impl CopysetStore {
         self.state().recovery.cold
     }
 
-    /// Whether the cleaner has yet to catch up with the cold mark.
+    /// Whether some cold pages may still be waiting for the cleaner to compress them.
     pub fn awaits_compression(&self) -> bool {
         let recovery = &self.state().recovery;
         recovery.compressed_index < recovery.cold.cold_index

@@ -25,20 +25,21 @@ use std::sync::atomic::Ordering;
 
 /// A pass must be able to regain at least `1 / GAIN_SHARE` of the used blocks.
 const GAIN_SHARE: u64 = 64;
-/// A pass moves about this many times its minimum gain at most. Passes are kept short because slabs
-/// become empty only near the end.
+/// One pass moves at most about this multiple of the minimum gain (see `GAIN_SHARE`). Passes are
+/// kept short because the slabs become empty only near the end of a pass.
 const PASS_GAINS: u64 = 8;
 /// The most blocks that the cleaner moves in order to regain one.
 const COST_MAX: u64 = 15;
-/// The cleaner starts to return gaps to the file system once the data has shrunk from its peak by
-/// `1 / SHRUNK_SHARE` of its current size.
+/// The cleaner starts returning free space to the file system once the number of used blocks has
+/// fallen below its peak by `1 / SHRUNK_SHARE` of the current number.
 const SHRUNK_SHARE: u64 = 4;
-/// Gaps of `1 / KEPT_SHARE` of the used blocks are left alone, because the last gaps are the
-/// shortest and cost the most to regain.
+/// The cleaner tolerates free blocks in partly used slabs up to `1 / KEPT_SHARE` of the used
+/// blocks, because the last gaps are the shortest and cost the most to regain.
 const KEPT_SHARE: u64 = 8;
 /// Rows that one step searches.
 const SEARCHED_ROWS: usize = 128;
-/// A pass ends if this many checkpoints in a row have made no room for its next row.
+/// A pass ends early if it still has no free blocks for its next row after this many checkpoints,
+/// each of which was run to free some.
 const ATTEMPTS_MAX: u32 = 8;
 /// In [`TABLE_CLEANER`]: the [`SpaceDebt`].
 const DEBT_KEY: &[u8] = b"debt";
@@ -47,9 +48,11 @@ const DEBT_KEY: &[u8] = b"debt";
 /// by deletions from those left by overwrites, which later overwrites will fill.
 #[derive(Debug, Clone, Copy, Default)]
 struct SpaceDebt {
-    /// The most used blocks since `owed` was set, plus those that were taken for long runs.
+    /// The highest number of used blocks since `owed` was last set, plus the blocks by which the
+    /// pool has grown to keep data contiguous. A large drop from this peak indicates a deletion.
     peak: u64,
-    /// The blocks of gaps that should go back to the file system.
+    /// The number of free blocks in partly used slabs that the cleaner should still return to the
+    /// file system.
     owed: u64,
 }
 
@@ -66,8 +69,9 @@ impl SpaceDebt {
     fn update(&mut self, now: &PoolCounts) {
         let excess = (now.gaps + now.released).saturating_sub(now.used / KEPT_SHARE);
         self.peak = self.peak.max(now.used);
-        // While space is still owed, use a lower threshold, so that the rest of a slow deletion is
-        // counted too.
+        // Normally usage must fall by a fixed share before it counts as a deletion. While the
+        // cleaner is already returning space, a small fall is enough, so that the rest of a slow
+        // deletion is counted too.
         let share = if self.owed > 0 { 0 } else { now.used / SHRUNK_SHARE };
         if self.peak - now.used >= share.max(now.gain_min) {
             *self = Self { peak: now.used, owed: excess };
@@ -107,14 +111,14 @@ impl PoolCounts {
 
 struct Pass {
     before: PoolCounts,
-    /// The size of its victims, in blocks.
+    /// The total size, in blocks, of the slabs that this pass set out to empty.
     planned: u64,
     moved: u64,
     /// The copysets that remain to be searched. The last one is the current one.
     copysets: Vec<CopysetId>,
     /// The last row that was searched in the current copyset.
     cursor: Option<RowKey>,
-    /// The rows found so far that have pages in victims.
+    /// The rows found so far that have pages in the slabs being emptied.
     owners: VecDeque<RowKey>,
     /// How often moving the first of `owners` has failed for lack of room.
     attempts: u32,
@@ -128,7 +132,8 @@ pub(super) struct SlabEmptier {
     stored_debt: SpaceDebt,
     /// The number of used and released blocks at the last call of `plan`.
     allocated: u64,
-    /// No pass begins before [`PoolCounts::freed`] reaches this, or one of `skipped` is ready.
+    /// After a pass that gained little, the next pass waits until [`PoolCounts::freed`] reaches
+    /// this value, or until a copyset in `skipped` can move pages again.
     resumes_at: u64,
     /// The copysets whose pages the last pass could not move.
     skipped: Vec<CopysetId>,
@@ -144,7 +149,8 @@ impl SlabEmptier {
         let record = index::unless_unreadable(record)?.flatten();
         let stored = record.and_then(|record| SpaceDebt::decode(&record));
         let allocator = pool.allocator();
-        // Without a record, any gap may come from a deletion.
+        // If no record was stored, assume that all existing gaps come from deletions, so that their
+        // space is returned to the file system.
         let unknown = SpaceDebt { peak: allocator.used_blocks() + allocator.gap_blocks(), owed: 0 };
         let debt = stored.unwrap_or(unknown);
         Ok(Self { debt, stored_debt: stored.unwrap_or_default(), ..Self::default() })
@@ -154,8 +160,8 @@ impl SlabEmptier {
         self.pass.is_some()
     }
 
-    /// Accounts for pages that were moved into sequential order. They leave gaps, as deleted pages
-    /// do.
+    /// Accounts for pages that were rewritten in sequential order. Their old blocks leave gaps,
+    /// which count like those of a deletion.
     pub(super) const fn note_ordered(&mut self, pages: u64) {
         self.debt.peak = self.debt.peak.saturating_add(pages);
     }
@@ -253,7 +259,8 @@ impl SlabEmptier {
         let gain_min = if store.tuning.cleans_eagerly { 1 } else { before.gain_min };
         let has_paid_off = gained >= (before.gain_min / 4).max(moved / COST_MAX);
         self.may_split = has_left_runs && !has_paid_off;
-        // `moved` is added twice because the pass's own moves have also freed blocks.
+        // If the pass gained little, wait until other work has freed as many blocks as the pass
+        // moved. `moved` appears twice because the pass's own moves also count as freed blocks.
         self.resumes_at = if has_paid_off || self.may_split {
             0
         } else {
@@ -263,9 +270,9 @@ impl SlabEmptier {
     }
 }
 
-/// Marks the emptiest slabs as victims: up to `wanted` blocks of them, or none if they would be far
-/// from `gain_min`. Returns their size in blocks. Takes the allocator's lock for one slab at a
-/// time.
+/// Chooses the emptiest slabs for a pass, up to a total size of `wanted` blocks, and returns that
+/// size. Chooses none if the total would be less than half of `gain_min`. The allocator's lock is
+/// taken for one slab at a time, so that writes are not delayed.
 fn pick_victims(pool: &BlockPool, wanted: u64, gain_min: u64) -> u64 {
     let mut picked = 0;
     while picked + SLAB_BLOCKS <= wanted {
@@ -292,7 +299,8 @@ impl Pass {
         self.owners.clear();
     }
 
-    /// Moves about a row's worth of pages. Returns how many.
+    /// Moves roughly one row's worth of pages out of the slabs being emptied, and returns how many
+    /// it moved.
     async fn evacuate(&mut self, copyset: &Arc<CopysetStore>, may_split: bool) -> Result<u64> {
         let store = &copyset.process;
         let before = self.moved;
@@ -334,7 +342,8 @@ impl ChunkStore {
 }
 
 fn has_blocks_in_victim(pool: &BlockPool, row: &Row) -> bool {
-    // A row is smaller than a slab, so a run touches at most two.
+    // Checking both ends of an extent is enough. A row is smaller than a slab, so its extents touch
+    // at most two slabs each.
     row.extents().iter().any(|run| {
         let allocator = pool.allocator();
         allocator.is_in_victim(run.start) || allocator.is_in_victim(run.end - 1)
@@ -342,9 +351,9 @@ fn has_blocks_in_victim(pool: &BlockPool, row: &Row) -> bool {
 }
 
 impl CopysetStore {
-    /// Returns the rows among `keys` that satisfy `is_wanted`; they may have changed by then. It
-    /// bypasses the row cache so as not to evict the guests' rows, and skips unreadable rows, which
-    /// the scrub will find.
+    /// Returns the rows among `keys` that satisfy `is_wanted`. The result is only a hint, because
+    /// rows may change meanwhile. The search bypasses the row cache so as not to evict the guests'
+    /// rows, and skips unreadable rows, which the scrub will find.
     pub(super) async fn search_rows(
         self: &Arc<Self>,
         keys: Vec<RowKey>,

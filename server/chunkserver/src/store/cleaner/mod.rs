@@ -1,9 +1,10 @@
 //! The cleaner moves pages to other blocks, for three reasons: to empty sparsely used slabs, to
-//! order what is read in sequence, and to compress cold pages.
+//! make data that is read sequentially contiguous on disk (*ordering*), and to compress cold pages.
 //! `docs/internals/cleaner.md` explains it.
 //!
-//! Invariants: a process has one cleaner, which takes one step at a time. The work of a step on the
-//! event loop does not grow with the disk. Between steps it holds no copyset.
+//! Invariants: a process has one cleaner, which takes one step at a time. The time that a step
+//! spends on the event loop does not grow with the disk. Between steps the cleaner holds no
+//! reference to a copyset, so it never keeps a replica from closing.
 
 mod compressing;
 mod emptying;
@@ -25,8 +26,8 @@ use ogee_disk::{Batch, Durability, MetaStore};
 use ordering::OrderQueue;
 use std::sync::Arc;
 
-/// While slabs are being emptied, only one step in this many orders pages, because ordering uses up
-/// the contiguous space that emptying gains.
+/// While slabs are being emptied, only one step in this many defragments sequentially read data,
+/// because that uses up the contiguous space that emptying gains.
 const ORDERING_TURN: u64 = 4;
 
 /// The outcome of [`ChunkStore::clean`].
@@ -37,7 +38,7 @@ pub enum CleanerStep {
         /// The bytes that this step moved: less than 2 MiB, and often 0.
         moved_bytes: u64,
     },
-    /// There is nothing that it can do now. Ask again in about a second.
+    /// The cleaner has nothing that it can do now. Call it again in about a second.
     Resting,
 }
 

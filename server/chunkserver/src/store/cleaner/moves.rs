@@ -45,7 +45,8 @@ pub(super) enum MoveOutcome {
     Moved(u64),
     /// There is no room, or the replica is installing a Raft snapshot.
     Postponed,
-    /// No gap holds the longest run.
+    /// The row was not moved, because no gap is large enough to keep its longest run of blocks
+    /// contiguous.
     WouldSplit,
 }
 
@@ -73,7 +74,7 @@ impl MovingPage {
     }
 }
 
-/// The lengths of the runs in which these plain pages lie.
+/// The lengths of the contiguous runs of blocks that these uncompressed pages occupy.
 fn run_lengths(pages: &[MovingPage]) -> impl Iterator<Item = u64> {
     let runs = pages.chunk_by(|page, next| page.old.blocks().end == next.old.blocks().start);
     runs.map(|run| run.len() as u64)
@@ -104,7 +105,8 @@ fn write_frames(
 ) -> Result<Option<(Vec<Frame>, Vec<Allocation>)>> {
     let (mut placed, mut fresh, mut contents) = (vec![], vec![], vec![]);
     let mut taken = 0;
-    // No frame may cross the end of an extent, so scattered blocks hold less than was calculated.
+    // A compressed page must lie within one extent. If the free blocks are scattered, they
+    // therefore hold fewer pages than calculated, and we allocate again for the rest.
     while placed.len() < frames.len() {
         let blocks = compression::blocks_for(&frames[placed.len()..]);
         taken += blocks;
@@ -122,8 +124,9 @@ fn write_frames(
     Ok(Some((placed, fresh)))
 }
 
-/// The newest content of a layer, whichever version holds each page. Ordering only this view keeps
-/// the readers of different volume snapshots from undoing each other's order.
+/// A view of a layer's newest content, across all its versions. Only this view is made contiguous.
+/// Otherwise readers of different snapshots, which share pages, would keep undoing each other's
+/// layout.
 fn newest(at: ChunkKey) -> ChunkView {
     ChunkView::Layer { at, seq: VolumeSeq(u64::MAX), chain: Arc::default() }
 }
@@ -131,7 +134,9 @@ fn newest(at: ChunkKey) -> ChunkView {
 impl CopysetStore {
     pub(super) async fn is_scattered(self: &Arc<Self>, at: ChunkKey, row: u8) -> Result<bool> {
         let sources = self.sources_of(&newest(at), pages_of_row(row)).await?;
-        // The blocks of discarded pages may lie in between.
+        // Count a seek if the next block lies before this one, or further ahead than the page
+        // numbers explain. A skip of that size is not a seek, because it may be the old blocks of
+        // discarded pages.
         let seeks = plain_blocks(&sources).zip(plain_blocks(&sources).skip(1)).filter(
             |((i, block), (next_i, next))| next <= block || next - block > (next_i - i) as u64,
         );
@@ -147,7 +152,8 @@ impl CopysetStore {
         self.move_pages(&newest(at), row, Purpose::Order).await
     }
 
-    /// Moves the good pages of a row out of the victims. `may_split` allows it to split long runs.
+    /// Moves a row's readable pages out of the slabs that are being emptied. With `may_split`, long
+    /// contiguous runs may be broken up to fit.
     pub(super) async fn evacuate(
         self: &Arc<Self>,
         key: RowKey,
@@ -255,7 +261,8 @@ impl CopysetStore {
         }
     }
 
-    /// Picks the pages to move, and has the allocator watch their blocks.
+    /// Selects the pages to move, and asks the allocator to watch their blocks, so that we notice
+    /// if one is freed during the move.
     fn watch(&self, row: u8, sources: Vec<PageSource>, purpose: Purpose) -> Vec<MovingPage> {
         let mut allocator = self.process.pool.allocator();
         let pages: Vec<_> = pages_of_row(row)
@@ -409,8 +416,8 @@ impl CopysetStore {
             unused.for_each(|block| state.release(block..block + 1));
         }
         for (version, pages) in &moves {
-            // Pass index 0, so that the pages keep their write indexes and the row keeps the index
-            // of its last change.
+            // A move is not a log entry, so pass log index 0. The pages then keep their write
+            // indexes, and the row keeps the index of its last change.
             self.set_pages(&guard, &mut state, 0, *version, pages, &loaded);
         }
         state.want_checkpoint();

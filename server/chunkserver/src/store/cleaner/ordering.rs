@@ -1,7 +1,8 @@
-//! [`OrderQueue`]: the scattered rows that clients have read in sequence.
+//! [`OrderQueue`]: the rows that clients have read sequentially but whose pages are scattered on
+//! disk. The cleaner *orders* such a row by rewriting it into consecutive blocks.
 //!
-//! Invariants: a row is ordered at most once for each such read. It stays queued while there is no
-//! room, and in the metadata store until its new order is durable.
+//! Invariants: a row is ordered at most once for each such read. It stays in the queue while there
+//! is no free space, and the stored copy of the queue keeps it until its new layout is durable.
 
 use super::moves::MoveOutcome;
 use super::sequence::RowMasks;
@@ -17,9 +18,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Newly read rows that one step looks at, roughly.
+/// Roughly how many sequentially read rows one step checks for being scattered.
 const ADMITTED_ROWS: u32 = 128;
-/// Chunks without work that one step takes off the queue.
+/// The most chunks that one step removes from the queue because they need no more work.
 const DROPPED_CHUNKS: usize = 256;
 const LAST_CHUNK: ChunkKey = ChunkKey { layer: LayerId(u64::MAX), chunk: ChunkIndex(u32::MAX) };
 
@@ -56,7 +57,8 @@ impl OrderQueue {
         Ok(queue)
     }
 
-    /// Queues some of the newly read rows, if they are scattered. Returns whether more of them wait.
+    /// Checks some of the rows that were recently read in sequence, and queues those that are
+    /// scattered. Returns whether more rows remain to be checked.
     pub(super) async fn admit(&mut self, store: &ChunkStore) -> Result<bool> {
         if self.unchecked.is_empty() {
             self.unchecked = std::mem::take(&mut store.sequential_reads.lock().found);

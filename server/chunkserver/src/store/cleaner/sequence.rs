@@ -18,13 +18,14 @@ const COVERED_PAGES_MIN: usize = 192;
 /// Requests count as neighbours if they start at most this many request lengths apart, because
 /// concurrent requests may arrive out of order.
 const DISTANCE_MAX: u32 = 4;
-/// Chunks that may wait for the cleaner to look at them.
+/// The most chunks with sequentially read rows that are remembered until the cleaner checks them.
 const FOUND_CHUNKS_MAX: usize = 65_536;
 
 /// Rows by their chunk. Bit r of a mask stands for row r.
 pub(super) type RowMasks = BTreeMap<(CopysetId, ChunkKey), u16>;
 
-/// The latest neighbouring requests for one row.
+/// The recent requests for one row that lay close together, and so may be part of a sequential
+/// read.
 #[derive(Clone, Copy, Default)]
 struct Stream {
     row_hash: u64,
