@@ -37,8 +37,8 @@ pub enum EntryKind {
     Blank,
     /// A command of the state machine.
     Command(Bytes),
-    /// The reference that the [`WalBypass`] returned for a command, read from the log after a
-    /// restart.
+    /// A reference to a command whose data bypassed the log (see [`WalBypass`]). It replaces the
+    /// command when the entry is read back from the log after a restart.
     Reference(Bytes),
     /// A new membership, opaque: keep it as [`Applied::membership`].
     Membership(Bytes),
@@ -117,14 +117,16 @@ pub trait WalBypass: Send + Sync + 'static {
     /// if the command must stay in the log. Calls never overlap and are never cancelled.
     fn write_data(&self, commands: Vec<(LogPos, Bytes)>) -> BoxFuture<'_, Vec<Option<Bytes>>>;
 
-    /// Says before each [`WalBypass::write_data`] whether this replica leads, and so serves reads.
+    /// Called before each [`WalBypass::write_data`] to say whether this replica is the leader. A
+    /// leader serves reads, so it may be worth caching the data there.
     fn leads(&self, _is_leader: bool) {}
 
-    /// Continues the CRC32C `before` with a command, computed from the checksums that the command
-    /// carries for its data. `None` if it carries none, or is too small to bypass the log.
+    /// Extends the CRC32C `before` to cover a command, using the checksums that the command carries
+    /// instead of reading its data. Returns `None` if it carries none, or is too small to bypass
+    /// the log.
     ///
-    /// A leader then sends the command without reading its data. A follower refuses the command
-    /// unless its bytes have this checksum, so its state machine need not verify them again.
+    /// This lets a leader send the command without reading the data. A follower refuses the command
+    /// unless its bytes match this checksum, so its state machine need not verify them again.
     fn checksum(&self, _before: u32, _command: &Bytes) -> Option<u32> {
         None
     }
@@ -146,9 +148,10 @@ pub trait WalBypass: Send + Sync + 'static {
 /// must be applied, and one that waits for space would keep the shared log of all groups from being
 /// trimmed. The leader treats a refusal like a lost request, so any answer is safe.
 pub trait RoomCheck: Send + Sync + 'static {
-    /// Whether to append these commands, each with its index. The group has committed the log up to
-    /// `committed`. With `is_needed`, the leader cannot commit without this replica, and has
-    /// stopped accepting new data ([`crate::RaftGroup::needs_full_follower`]).
+    /// Whether the follower should append these commands, which come with their log indexes.
+    /// `committed` is the group's commit index. `is_needed` means that the leader cannot commit
+    /// without this replica, and has stopped accepting new data
+    /// ([`crate::RaftGroup::needs_full_follower`]).
     fn takes_entries(
         &self,
         commands: &mut dyn Iterator<Item = (u64, &Bytes)>,
@@ -217,14 +220,16 @@ pub trait StateMachine: Send + Sync + 'static {
         None
     }
 
-    /// The last entry of each recent term up to a snapshot, oldest first and without a gap. With
-    /// them, a replica applies the committed part of its own log before it installs the snapshot.
+    /// The last committed entry of each recent term in the snapshot's history, oldest first and
+    /// without skipping a term. From this list a follower learns which entries of its own log are
+    /// committed, and applies them before it installs the snapshot.
     fn term_ends(&self, _snapshot: &RaftSnapshot) -> Vec<LogPos> {
         vec![]
     }
 
-    /// The newest entry whose effects an install has fetched, if it is beyond the applied position.
-    /// A replica that continues alone may skip to this position with a blank entry.
+    /// The newest entry whose effects an unfinished install has already fetched, if that is beyond
+    /// the applied position. A replica that becomes its group's only member may skip to this
+    /// position with a blank entry.
     fn ahead(&self) -> Option<LogPos> {
         None
     }
@@ -247,8 +252,9 @@ pub trait AddressBook: Send + Sync + 'static {
     /// The data address of a process (chunkserver id or MDS node number), if known.
     fn addr(&self, process: u32) -> Option<std::net::SocketAddr>;
 
-    /// Overrides the cluster id in the hello to this process, so that only the intended process
-    /// accepts it, and not a new one with the same number.
+    /// The value to send instead of the cluster id in the hello to `process`, if any. It ensures
+    /// that only the intended process accepts the connection, and not a new process that has reused
+    /// its number.
     fn identity(&self, _process: u32) -> Option<[u8; 16]> {
         None
     }

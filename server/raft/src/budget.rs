@@ -6,7 +6,8 @@ use crate::limits::RAFT_PROPOSAL_BYTES_MAX;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Proposals of one group that are not yet applied; more are refused as overloaded.
+/// The most proposals of one group that may be waiting to be applied. Further ones are refused as
+/// overloaded.
 const RAFT_PROPOSALS_MAX: usize = 4096;
 
 /// Number and total size of the proposals in flight.

@@ -13,14 +13,15 @@ use ogee_common::id::Term;
 use openraft::EntryPayload;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The leader of a granted term. No replica has this id.
+/// The replica id under which the arbiter acts as the leader of the term that it has granted. No
+/// real replica has this id.
 const ARBITER: u64 = 0;
 
 /// See [`crate::RaftGroup::fail_over`].
 pub(crate) async fn run(replica: &Replica, Term(term): Term) -> Result<(), MembershipError> {
     let vote = Vote::new_committed(term, ARBITER);
-    // Skip this step on a retry, because each append starts a lease and would postpone the
-    // election.
+    // Move the replica into the arbiter's term with an empty append. Skip this on a retry, because
+    // each append starts a new lease and would postpone the election.
     if replica.vote() != vote {
         append(replica, vote, None, vec![]).await?;
     }

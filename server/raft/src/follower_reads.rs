@@ -22,12 +22,14 @@ use tokio::sync::watch;
 const RENEW_FOR: Duration = Duration::from_secs(3);
 /// How long a read waits for a lease that has been asked for.
 const LEASE_WAIT: Duration = Duration::from_millis(100);
-/// An urgent request suspends batching for this long.
+/// After an urgent request for a read lease, entries are replicated and applied without batching
+/// for this long, so that the follower catches up.
 const URGENT_FOR: Duration = Duration::from_millis(20);
-/// The time between urgent requests while a read waits.
+/// The interval at which a follower repeats its urgent request to the leader while a read is
+/// waiting for entries.
 const URGE_INTERVAL: Duration = Duration::from_millis(10);
-/// The time between urgent requests for reads that do not wait. It is longer so that most small
-/// writes stay on the fast path.
+/// Replaces `URGE_INTERVAL` for reads that fail at once instead of waiting. It is longer so that
+/// batching stays on most of the time, which keeps small writes cheap.
 const REFUSED_URGE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Allows one read of a follower's state machine.
@@ -53,8 +55,8 @@ pub(crate) fn grant(replica: &Replica, request: ReadLeaseRequest) -> Option<Read
     let members = replica.metrics.borrow_watched().membership_config.clone();
     let process = members.get_node(&request.holder)?.process;
     let answered = |sets: &[BTreeSet<u64>]| replica.lease.held(term, replica.id.0, sets, now);
-    // The holder must have answered recently too, because every fence would have to wait for the
-    // lease of an unreachable holder to expire.
+    // Grant the lease only if the follower has itself answered us recently. If we cannot reach a
+    // lease holder, fencing a writer must wait until its lease expires.
     let since = answered(members.get_joint_config())?.min(answered(&[[request.holder].into()])?);
     let until = since + replica.tuning.read_lease();
     // Shorten the lease by a tenth, as a margin for drift of the holder's clock.
@@ -121,8 +123,9 @@ fn obstacle(
     }
     let metrics = replica.metrics.borrow_watched();
     let follows = metrics.current_term == term && metrics.state != ServerState::Leader;
-    // Count only an applied entry of this term, because only that proves that we share the leader's
-    // history, even after a salvage.
+    // Use the applied index only if that entry is from the leader's current term. Only such an
+    // entry proves that this replica has the leader's history, since a salvage may have reused
+    // older indexes.
     let applied = metrics.last_applied.filter(|id| id.leader_id.term == term).map(|id| id.index);
     drop(metrics);
     if !follows {
@@ -167,7 +170,8 @@ async fn keep_renewing(replica: Arc<Replica>) {
             return;
         }
         renew(replica, false).await;
-        // All groups renew together, so that they share system calls and packets.
+        // Sleep until a time that all groups share, so that their renewals go out in the same
+        // system calls and packets.
         tokio::time::sleep_until(links.next_multiple(interval)).await;
     }
 }

@@ -27,7 +27,8 @@ use tokio::sync::watch;
 const CONTACT_WINDOW: Duration = Duration::from_secs(3);
 /// While a member catches up, the log keeps this many times [`crate::RaftTuning::tail_entries`].
 const CATCH_UP_TAIL_FACTOR: u64 = 16;
-/// See [`RaftGroup::watch_disk_read`].
+/// A disk read that takes this long makes the log test whether the disk hangs. See
+/// [`RaftGroup::watch_disk_read`].
 const READ_SUSPECT_AFTER: Duration = Duration::from_millis(500);
 
 /// One replica of one group. Clones are the same replica.
@@ -123,8 +124,9 @@ impl RaftGroup {
     /// followers answer, and otherwise takes less than one lease period.
     pub fn fence_followers(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            // After a restart, wait out one lease. A sole survivor can lead without waiting for
-            // votes, and has forgotten the read leases that it granted before.
+            // After a restart, wait for one lease period, because this replica has forgotten the
+            // read leases that it granted before. An election normally takes that long anyway, but
+            // a sole survivor leads without one.
             if clock::now() < self.0.votes_from {
                 tokio::time::sleep_until(self.0.votes_from).await;
             }
@@ -182,7 +184,8 @@ impl RaftGroup {
         self.0.leads_surely(clock::now())
     }
 
-    /// Whether `replica` has answered this leader within the last lease, or is this one.
+    /// Whether `replica` has answered this leader within the last lease period. Always true for
+    /// this replica itself.
     pub fn hears(&self, replica: ReplicaId) -> bool {
         let term = self.0.metrics.borrow_watched().current_term;
         let silence = self.0.lease.silence(term, replica.0);
@@ -237,7 +240,8 @@ impl RaftGroup {
         self.0.machine.applied_prefix().index()
     }
 
-    /// Like [`RaftGroup::applied_index`], but includes the entries that are being applied.
+    /// Like [`RaftGroup::applied_index`], but includes the entries that are being applied now,
+    /// whose effects a reader may already see.
     pub fn visible_index(&self) -> u64 {
         self.0.machine.applied_prefix().visible()
     }
@@ -287,7 +291,8 @@ impl RaftGroup {
                 let mut metrics = replica.metrics.clone();
                 let caught_up =
                     metrics.wait_until(|now| now.last_applied.is_some_and(|id| id.index >= goal));
-                // Without a majority this times out, and a later checkpoint purges the rest.
+                // Ignore a timeout, which happens if the group has no majority. A later checkpoint
+                // then purges the remaining entries.
                 let _ = tokio::time::timeout(replica.tuning.heartbeat, caught_up).await;
             }
             let mut ended = replica.machine.checkpoints();
@@ -321,7 +326,8 @@ impl RaftGroup {
             if self.purged_index() > 0 || self.checkpoint().await.is_err() {
                 return;
             }
-            // openraft ignores the request until it has heard of the checkpoint.
+            // Retry a few times, because openraft ignores a purge request until it has been told of
+            // the checkpoint.
             for _ in 0..10 {
                 if self.purged_index() > 0 || self.0.purge_log(1).await.is_err() {
                     return;
@@ -381,8 +387,9 @@ impl RaftGroup {
         membership.voter_ids().map(|id| (ReplicaId(id), process_of(membership, id))).collect()
     }
 
-    /// Sources for fetching state from the other voters. A sole voter gets its learners instead:
-    /// after a failover they have the only other copies.
+    /// Handles for fetching data from the other voters, for example to repair a page. If this
+    /// replica is the only voter, it returns the learners instead, because after a failover they
+    /// hold the only other copies.
     pub fn others(&self) -> Vec<ReplicaSource> {
         let mut all = self.members();
         if all.keys().eq([&self.0.id]) {
@@ -511,7 +518,8 @@ impl RaftGroup {
         eligible.max_by_key(|id| matching(&metrics, id.0)).copied()
     }
 
-    /// Transfers leadership to one of `voters`. Returns why this replica cannot continue.
+    /// Transfers leadership to one of `voters`, and returns the error for the caller: `NotLeader`,
+    /// or `Refused` if none of them can take over.
     async fn hand_over(&self, voters: &BTreeSet<ReplicaId>) -> MembershipError {
         let Some(successor) = self.successor(voters) else { return MembershipError::Refused };
         let term = self.leader().term.0;

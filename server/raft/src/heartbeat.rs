@@ -48,7 +48,8 @@ pub(crate) fn send(replicas: &Replicas, links: &Arc<Links>) {
 }
 
 async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<OutgoingHeartbeat>) {
-    // If the peer is down, openraft falls back to its own heartbeats.
+    // If the peer is unreachable, skip this round. Its groups then fall back to openraft's own
+    // heartbeats.
     let Ok(link) = links.acquire(peer, Lane::Control).await else { return };
     let heartbeats: Vec<Heartbeat> = lines.iter().map(|(_, heartbeat)| *heartbeat).collect();
     let message = codec::encode_heartbeats(&heartbeats);
@@ -58,8 +59,8 @@ async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<OutgoingHeartbeat>) {
         _ => return,
     };
     let decode = |bytes: &[u8]| codec::decode_heartbeats_reply(bytes, lines.len());
-    // The payload has no checksum. That is acceptable because it only lists the followers that need
-    // a real heartbeat.
+    // The payload lists the followers that are behind the commit index. It needs no checksum,
+    // because a wrong list only causes or delays an ordinary openraft heartbeat.
     let behind = decode(&frame.payload()).unwrap_or_default();
     let refused = match decode(frame.op_header()) {
         Ok(refused) => refused,
@@ -82,7 +83,8 @@ async fn exchange(links: Arc<Links>, peer: u32, lines: Vec<OutgoingHeartbeat>) {
             replica.lease.answered(term, target, sent);
         }
         replica.lease.refused(heartbeat.target);
-        // If the core is busy, the next heartbeat retries.
+        // Ignore a failure because the core's queue is full. The next coalesced heartbeat triggers
+        // another attempt.
         let _ = poll_once::ready(replica.raft.trigger().heartbeat());
     }
 }
@@ -99,7 +101,8 @@ pub(crate) fn receive(replicas: &Replicas, from: u32, message: &[u8], responder:
     let now = clock::now();
     let mut refused: Vec<u32> = Vec::new();
     let mut behind: Vec<u32> = Vec::new();
-    // The replicas of a process share one disk, so one flag is enough.
+    // The reply has a single "disk is full" flag, because all replicas of this process share one
+    // disk.
     let mut is_full = false;
     for (position, heartbeat) in (0..).zip(&heartbeats) {
         let replica = replicas.get(heartbeat.group).filter(|replica| !replica.ignores(from));

@@ -14,10 +14,11 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-/// A log that has work and completes none of it for this long is on a hung disk.
+/// The disk counts as hung if the log has had records to write for this long without completing
+/// any.
 const HUNG_AFTER: Duration = Duration::from_secs(2);
-/// The limit instead of `HUNG_AFTER` while the disk is completing other slow IO, and so is only
-/// busy.
+/// Replaces `HUNG_AFTER` while the disk is still completing other slow IO, which shows that it is
+/// overloaded and not hung.
 const STARVED_AFTER: Duration = Duration::from_secs(30);
 /// The disk must look hung for this many ticks in a row, because a process that was suspended needs
 /// a moment to notice that its write has completed.
@@ -41,8 +42,8 @@ impl DiskHealth {
         *self.last_slow_io.lock() = Some(clock::now());
     }
 
-    /// Updates the verdict. Call it on each tick with the time for which the log has waited for the
-    /// disk.
+    /// Decides whether the disk hangs. Call it on each tick, with the time for which the log has
+    /// been waiting for the disk.
     pub(crate) fn observe(&self, waited: Duration) {
         let is_busy = self.last_slow_io.lock().is_some_and(|at| at.elapsed() < HUNG_AFTER);
         let limit = if is_busy { STARVED_AFTER } else { HUNG_AFTER };

@@ -164,7 +164,9 @@ fn vote(replica: &Arc<Replica>, message: &[u8], kind: VoteKind, responder: Respo
     };
     let responder = responder.with_backpressure(replica.machine.room.is_full());
     let now = clock::now();
-    // A transfer is exempt: the leader that holds the lease grant requested it.
+    // Just after a restart, refuse to vote, because we may have granted a lease before it. A
+    // leadership transfer is exempt, because the leader that holds that lease has requested the
+    // election itself.
     if !request.leadership_transfer && now < replica.votes_from {
         return responder.status(Status::NotReady);
     }
@@ -195,7 +197,9 @@ fn vote(replica: &Arc<Replica>, message: &[u8], kind: VoteKind, responder: Respo
     });
 }
 
-/// Admits a vote request to the core, unless a lease that the core does not know is still valid.
+/// Decides whether a vote request may be passed to openraft's core. Returns `None` while a lease is
+/// valid that this replica granted in reply to a coalesced heartbeat, because the core does not
+/// know of such leases.
 fn let_through(replica: &Arc<Replica>, request: &VoteRequest, now: Instant) -> Option<PendingVote> {
     if request.leadership_transfer {
         return Some(replica.authorized());
@@ -228,7 +232,8 @@ fn fetch(replica: &Arc<Replica>, request: Bytes, responder: Responder) {
     serve_fetch(replica.group, replica.fetch.clone(), request, responder, sent);
 }
 
-/// Calls `sent` with the bytes of the reply.
+/// Serves another replica's fetch request with `handler`, and calls `sent` with the size of the
+/// reply in bytes.
 pub(crate) fn serve_fetch(
     group: u64,
     handler: Arc<dyn FetchHandler>,

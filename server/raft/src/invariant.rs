@@ -1,6 +1,7 @@
 //! Checks that stay on in release builds. A failed one stops one replica, not the process.
 
-/// A rule of the fast path does not hold. This is a bug of ours, or openraft has changed.
+/// An invariant of the fast path was violated. This means either a bug in Ogee or a change in
+/// openraft's behaviour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("broken invariant: {0}")]
 pub(crate) struct BrokenInvariant(pub(crate) &'static str);

@@ -5,14 +5,15 @@ use ogee_proto::limits::FRAME_BODY_BYTES_MAX;
 use ogee_wal::limits::WAL_ENTRY_BYTES_MAX;
 use std::time::Duration;
 
-/// Bytes of one Raft command: a write of `REQUEST_BYTES_MAX` with its header, or a metadata batch
-/// of 4 MiB.
+/// The maximum size of one Raft command. It fits a write of `REQUEST_BYTES_MAX` with its header,
+/// and an MDS batch of 4 MiB.
 pub const RAFT_COMMAND_BYTES_MAX: usize = 4 << 20;
 /// Entry payload bytes of one AppendEntries frame; 512 KiB of the frame remain for headers.
 pub(crate) const RAFT_APPEND_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize - (512 << 10);
-/// Command bytes of one group that are not yet applied; more are refused as overloaded.
+/// The most bytes of commands that one group may have waiting to be applied. Further proposals are
+/// refused as overloaded.
 pub(crate) const RAFT_PROPOSAL_BYTES_MAX: usize = 64 << 20;
-/// Entries given to a state machine at once.
+/// The most entries that are passed to a state machine in one call.
 pub(crate) const RAFT_APPLY_ENTRIES_MAX: usize = 256;
 /// How long another replica may take to serve a fetch for a repair or a comparison, not counting
 /// transmission time. A fetch for an install has no timeout, and fails when the leader changes.

@@ -5,7 +5,8 @@
 //! the last good copy of their data, and they would keep the shared log from being trimmed for as
 //! long as the install takes.
 //!
-//! Invariant: the core gets only requests that the sender could have made if it had kept its log.
+//! Invariant: openraft's core gets only AppendEntries requests that the snapshot's sender could
+//! have sent if it had not purged its log.
 
 use crate::api::LogPos;
 use crate::group::RaftGroup;
@@ -15,15 +16,20 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Fatal;
 use std::sync::Arc;
 
-/// Applies and checkpoints the entries that `term_ends` prove committed, and drops those that they
-/// contradict. See [`crate::api::StateMachine::term_ends`].
+/// Applies and checkpoints the committed part of this follower's own log before a snapshot is
+/// installed.
+///
+/// `term_ends` comes from the sender's snapshot, and lists the last committed entry of each term
+/// ([`crate::api::StateMachine::term_ends`]). A local entry is committed if its term is in that
+/// list and its index is not beyond that term's last entry. Local entries that conflict with the
+/// list are truncated.
 pub(crate) async fn settle(
     replica: &Arc<Replica>,
     vote: Vote,
     term_ends: &[LogPos],
 ) -> Result<(), Fatal<TypeConfig>> {
-    // A term has only one leader, so our entries of that term are committed up to the lower of our
-    // last index and the term's end.
+    // Find our newest committed entry. A term has only one leader, so our entries of a term match
+    // the sender's, up to the lower of our last index and the sender's last index in that term.
     let shared = term_ends.iter().rev().find_map(|end| {
         let own = replica.wal.last_of_term(replica.group, end.term.0)?;
         Some(LogPos { term: end.term, index: own.min(end.index) })
@@ -34,7 +40,8 @@ pub(crate) async fn settle(
         return Ok(());
     }
     if let Some(next) = term_ends.iter().find(|end| end.index > shared.index) {
-        // If our next entry has a different term, the conflict truncates our log there.
+        // Send an empty append that names the next committed entry as its predecessor. If our entry
+        // at that index has a different term, openraft sees a conflict and truncates our log there.
         append(replica, vote, log_id_at(LogPos { index: shared.index + 1, ..*next }), None).await?;
     }
     let mut metrics = replica.metrics.clone();

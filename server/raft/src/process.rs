@@ -105,13 +105,14 @@ pub struct RaftProcess {
     links: Arc<Links>,
     tuning: RaftTuning,
     groups: Replicas,
-    /// By group and replica: see [`RaftProcess::serve_closed`].
+    /// The fetch handlers of replicas that could not be opened, by group and replica id. See
+    /// [`RaftProcess::serve_closed`].
     closed: parking_lot::Mutex<BTreeMap<(u64, u64), Weak<dyn FetchHandler>>>,
-    /// An attempt to open a group has ended.
+    /// Notified whenever an attempt to open a group ends, so that `close_group` can wait for it.
     open_ended: Notify,
     /// A peer disconnected, so the ticker must check all election timers.
     has_lost_peer: AtomicBool,
-    /// AppendEntries requests that have arrived.
+    /// The number of AppendEntries requests that this process has received.
     appends: AtomicU64,
 }
 
@@ -398,7 +399,8 @@ impl RaftProcess {
                     let metrics = replica.metrics.borrow_watched();
                     (metrics.snapshot.map(|at| at.index), metrics.last_applied.map(|at| at.index))
                 };
-                // A new checkpoint can only free applied entries.
+                // Ask for a checkpoint only if it would let us purge more. A checkpoint covers only
+                // applied entries, and none can be taken during a snapshot install.
                 if checkpoint < applied.min(Some(upto)) && !*replica.installing.borrow() {
                     held.push(group);
                 }
@@ -457,7 +459,8 @@ impl LinkEvents for RaftProcess {
             let leads = metrics.state == openraft::ServerState::Leader;
             drop(metrics);
             if leads && !here.is_empty() {
-                // If the core is busy, skip the reset: the backoff is short.
+                // If the core's queue is full, skip the reset. Replication then resumes when its
+                // backoff ends, which is soon.
                 let _ = poll_once::ready(replica.raft.trigger().reset_backoff(here));
             }
         });
@@ -516,7 +519,8 @@ async fn run_ticker(process: Weak<RaftProcess>, tuning: RaftTuning) {
     }
 }
 
-/// Keeps the links to all members of all groups probed, until the process is dropped.
+/// Regularly probes the connections to all processes that host a member of one of our groups, until
+/// this process is dropped.
 async fn monitor_links(process: Weak<RaftProcess>) {
     loop {
         tokio::time::sleep(MONITOR_INTERVAL).await;
@@ -557,8 +561,8 @@ async fn publish_state(
     publish.send_if_modified(|known| known.stop(GroupStatus::of(fatal)));
 }
 
-/// Stops all replicas when the log fails (INV). Idle replicas would not notice, and a leader would
-/// keep serving reads from a failed disk.
+/// Stops all replicas when the shared log fails. Idle replicas would not notice the failure by
+/// themselves, and a leader would keep serving reads from a failed disk.
 async fn watch_log(mut ended: watch::Receiver<Option<WalError>>, process: Weak<RaftProcess>) {
     let Ok(Some(why)) = ended.wait_for(Option::is_some).await.map(|why| why.clone()) else {
         return;

@@ -54,7 +54,8 @@ pub(crate) fn queue(
     if let Some(term) = expected_term {
         request = request.with_leader(term.0);
     }
-    // One poll puts it into the core's queue, unless that is full.
+    // A single poll puts the request into the queue of openraft's core, which keeps proposals in
+    // call order. If the queue is full, the proposal is refused.
     match poll_once::ready(request.into_future()) {
         Some(Ok(())) => Ok(QueuedProposal::Core(result, permit)),
         Some(Err(_)) => Err(RaftError::Stopped),
@@ -64,7 +65,8 @@ pub(crate) fn queue(
 
 impl QueuedProposal {
     pub(crate) async fn outcome(self, replica: &Replica) -> Outcome {
-        // `watch` only times the reply.
+        // `lazy.watch` passes the reply through unchanged. It measures the latency, and stops
+        // delaying entries for a follower if the reply is late.
         match self {
             Self::Slot(reply) => replica.lazy.watch(reply).await.unwrap_or(Err(RaftError::Unknown)),
             Self::Core(result, _permit) => match replica.lazy.watch(result).await {
@@ -80,7 +82,8 @@ impl QueuedProposal {
     }
 }
 
-/// Starts the two tasks that reserved slots need, if they are on. Both end when the replica stops.
+/// If reserved slots are enabled, starts their two background tasks: one reserves log slots, and
+/// the other applies committed entries. Both end when the replica stops.
 pub(crate) fn start_slot_tasks(replica: &Arc<Replica>) {
     let Some(proposals) = replica.proposals.clone() else { return };
     let applying = proposals.clone().apply_committed(replica.machine.clone());
@@ -112,8 +115,8 @@ async fn reserve_slots(
         };
         let replica = replica.upgrade()?;
         let mut results = replica.raft.client_write_many(slots).await.ok()?;
-        // Stop waiting once the slots are reserved. The only result that the core sends before it
-        // appends them is a refusal.
+        // Wait until the slots are reserved or openraft's core replies. The core normally replies
+        // only after the slots are committed, so a reply that comes first is a refusal.
         let result = tokio::select! {
             biased;
             () = proposals.until_reserved() => continue,

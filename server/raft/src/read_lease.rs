@@ -1,7 +1,8 @@
 //! The read leases that a replica has granted as leader, and the one that it holds as follower.
 //!
 //! [`crate::follower_reads`] grants and uses them, and `docs/internals/follower-reads.md` has the
-//! proof. Invariants: a floor never falls. A leader tracks each holder for at least as long as the
+//! proof. A lease has a *floor*: the log index that the follower must have applied before it serves
+//! a read. Invariants: a floor never falls. A leader tracks each holder for at least as long as the
 //! holder may use its lease.
 
 use crate::codec::{ReadFloor, ReadLease};
@@ -15,9 +16,9 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The floor trails the leader's applied index by at most three times this delay. If it did not
-/// advance, a tenant could read data from a stuck follower that was erased long before the tenant
-/// got the volume.
+/// The *floor*, the index that a follower must have applied to serve reads, trails the leader's
+/// applied index by at most three times this delay. If it did not advance, a stuck follower could
+/// serve a tenant data that was erased long before that tenant got the volume.
 const FLOOR_DELAY: Duration = Duration::from_secs(10);
 
 /// A follower with a lease.
@@ -31,13 +32,15 @@ pub(crate) struct LeaseHolder {
 #[derive(Debug, Default)]
 struct GrantedState {
     floor: ReadFloor,
-    /// What the leader had applied, and when.
+    /// The leader's applied index at an earlier time, and that time. It becomes the floor after
+    /// `FLOOR_DELAY`.
     next_floor: Option<(ReadFloor, Instant)>,
     holders: Vec<LeaseHolder>,
 }
 
 impl GrantedState {
-    /// See [`FLOOR_DELAY`].
+    /// Advances the floor to the index that the leader had applied at least [`FLOOR_DELAY`] ago, or
+    /// to `applied` if the last sample is too old.
     fn follow(&mut self, applied: ReadFloor) {
         let floor = match self.next_floor {
             Some((_, at)) if at.elapsed() < FLOOR_DELAY => return,
@@ -49,7 +52,7 @@ impl GrantedState {
     }
 }
 
-/// The leader's side.
+/// The read leases that this replica has granted to followers as their leader.
 #[derive(Debug, Default)]
 pub(crate) struct GrantedLeases(Mutex<GrantedState>);
 
@@ -113,15 +116,16 @@ impl GrantedLeases {
     }
 }
 
-/// The follower's side.
+/// The read lease that this replica holds as a follower.
 #[derive(Debug, Default)]
 pub(crate) struct HeldLease {
     floor: ReadFloor,
     /// The term of the lease, and its end.
     until: Option<(u64, Instant)>,
-    /// The last read. `None` while no task renews the lease.
+    /// When this follower last served a read. `None` while no task is renewing the lease.
     pub(crate) used: Option<Instant>,
-    /// The last urgent request.
+    /// When this follower last asked the leader to stop batching, so that it could catch up for a
+    /// read.
     pub(crate) urged: Option<Instant>,
     /// The last request for a lease failed, so reads do not wait for one.
     pub(crate) is_refused: bool,
@@ -132,20 +136,23 @@ impl HeldLease {
         self.floor = self.floor.max(floor);
     }
 
-    /// Takes the answer to a request that was `sent` at that time.
+    /// Stores a lease that the leader has granted. The lease counts from `sent`, the time at which
+    /// we sent the request.
     pub(crate) fn renew(&mut self, sent: Instant, lease: ReadLease) {
         self.raise_floor(lease.floor);
         self.until = self.until.max(Some((lease.floor.term, sent + lease.duration)));
     }
 
-    /// The index that a read needs at least. `None` without a lease of `term`.
+    /// The log index that this follower must have applied before it serves a read. `None` if it has
+    /// no valid lease of `term`.
     pub(crate) fn floor(&self, term: u64, now: Instant) -> Option<u64> {
         let is_valid = self.until.is_some_and(|(of, until)| of == term && now < until);
         (is_valid && self.floor.term == term).then_some(self.floor.index)
     }
 }
 
-/// Sends a message about a lease. `None` unless the peer agrees.
+/// Sends a read lease message to `process` and returns the reply. Returns `None` if the call fails
+/// or the peer refuses it.
 pub(crate) async fn call(
     links: &Arc<Links>,
     process: u32,

@@ -42,8 +42,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// How long batching is suspended after a fetch, so that the replicas have applied the same
-/// entries.
+/// How long batching is suspended after a fetch. Repairs and comparisons fetch from other replicas,
+/// and work best when all replicas have applied the same entries.
 const IN_STEP_FOR: Duration = Duration::from_secs(1);
 
 /// The replicas of a process, by group. `None` while a group is being opened.
@@ -79,14 +79,17 @@ pub(crate) struct Replica {
     pub(crate) grants: Arc<LeaseGrants>,
     pub(crate) granted_leases: GrantedLeases,
     pub(crate) held_lease: Mutex<HeldLease>,
-    /// A request for a read lease has ended.
+    /// Notified when a request for a read lease has been answered or has failed.
     pub(crate) on_lease: Notify,
-    /// `None` without deferred appends.
+    /// The entries that this follower has logged but not yet passed to openraft's core. `None` if
+    /// that part of the fast path is switched off.
     pub(crate) deferred: Option<DeferredAppends>,
     pub(crate) lazy: Arc<LazyReplication>,
     /// Heartbeats accepted in the current term.
     pub(crate) heartbeats: HeartbeatCount,
-    /// The highest index that another replica needed after its data was overwritten; 0 for none.
+    /// The highest index of an entry that a follower needed but that could not be sent, because its
+    /// data bypassed the log and has since been overwritten. 0 if there is none. The log is purged
+    /// up to here, so that the follower gets a snapshot.
     pub(crate) gone: Arc<AtomicU64>,
     pub(crate) catch_up: Arc<CatchUp>,
     /// Followers that lost acknowledged entries.
@@ -103,19 +106,21 @@ pub(crate) struct Replica {
     /// A snapshot is being installed, which may take hours; the state machine does nothing else
     /// meanwhile.
     pub(crate) installing: watch::Sender<bool>,
-    /// The manifest that a leader is sending.
+    /// The parts of a snapshot's manifest that have arrived from the leader so far.
     pub(crate) manifest: Mutex<ManifestBuffer>,
-    /// The last term in which this replica began a leadership transfer, which voids its read lease.
+    /// The last term in which this replica began a leadership transfer. It serves no more lease
+    /// reads in that term, because the followers may vote for its successor at once.
     pub(crate) handed_over: AtomicU64,
-    /// `None` without reserved slots.
+    /// The leader's fast path for proposals. `None` if reserved slots are switched off.
     pub(crate) proposals: Option<Arc<Proposals>>,
     pub(crate) budget: Arc<ProposalBudget>,
     pub(crate) checkpointing: tokio::sync::Mutex<()>,
 }
 
 impl Replica {
-    /// Stops permanently after a failure that openraft did not see. The call itself ends reads and
-    /// appends; the future stops the core.
+    /// Stops the replica permanently after a failure that openraft has not seen. Reads and appends
+    /// are refused as soon as this returns. The caller must await the returned future to shut down
+    /// openraft's core.
     pub(crate) fn fail(&self, why: FailureCause) -> impl Future<Output = ()> + Send + use<> {
         self.state.send_if_modified(|known| known.stop(GroupStatus::Failed(GroupFailure(why))));
         self.shutdown()
@@ -130,7 +135,8 @@ impl Replica {
         async move { drop(raft.shutdown().await) }
     }
 
-    /// Ends all batching for a moment, so that the replicas apply the same entries.
+    /// Suspends the batching of replication for a moment, so that all replicas catch up to the same
+    /// applied entry.
     pub(crate) fn keep_in_step(&self) {
         self.keep_in_step_for(IN_STEP_FOR);
     }
@@ -155,9 +161,10 @@ impl Replica {
             && self.state.borrow().status == GroupStatus::Running
     }
 
-    /// Call this before passing the core a vote request or an election that no leader authorized.
-    /// The core then gets that request after all logged entries. `None` while a lease grant is
-    /// valid.
+    /// Call this before passing openraft's core a vote request or starting an election, unless the
+    /// leader authorized it. Returns `None` while this replica's lease grant to a leader is still
+    /// valid. Otherwise it first delivers all deferred entries, so that the core votes with
+    /// knowledge of the whole log.
     pub(crate) fn admit_vote(&self, now: Instant) -> Option<PendingVote> {
         self.grants.admit_vote(now, self.tuning.lease()).inspect(|_| self.deliver_deferred())
     }
@@ -185,7 +192,8 @@ impl Replica {
         }
     }
 
-    /// Has the core purge the log up to an index, or up to its last checkpoint if that is lower.
+    /// Asks openraft's core to purge the log up to `upto`, or up to its last checkpoint if that is
+    /// lower.
     pub(crate) async fn purge_log(&self, upto: u64) -> Result<(), RaftError> {
         self.catch_up.note_purge(upto);
         self.raft.trigger().purge_log(upto).await.map_err(|_| RaftError::Stopped)
@@ -216,14 +224,15 @@ impl Replica {
         self.grants.arrival()
     }
 
-    /// Whether to treat the requests of `process` as lost, which is always safe.
+    /// Whether to drop the requests of `process`. This is always safe, because Raft tolerates lost
+    /// messages.
     ///
-    /// Behind a closed port or a wrong MTU, a leader can still send heartbeats, and would stay
-    /// leader while no client reaches it. So a replica neither follows nor elects a process that it
-    /// cannot reach itself, unless it has no majority otherwise or tolerates it for now
-    /// ([`Tolerance`]).
+    /// A leader behind a closed port or a wrong MTU can still send heartbeats, and would stay
+    /// leader although no client reaches it. So a replica neither follows nor elects a process that
+    /// it cannot reach itself. It makes an exception if it has no majority without that process, or
+    /// if ignoring it has left the group without a leader for too long ([`Tolerance`]).
     ///
-    /// On a hung disk it ignores everybody ([`crate::hung_disk`]).
+    /// While its own disk hangs, a replica ignores all processes ([`crate::hung_disk`]).
     pub(crate) fn ignores(&self, process: u32) -> bool {
         if self.disk.is_hung() {
             return true;
@@ -254,7 +263,8 @@ impl Replica {
         configs.all(|voters| 2 * voters.iter().filter(counts).count() > voters.len())
     }
 
-    /// Unless this replica refuses `heartbeat`, it grants the leader a lease from `now`.
+    /// Handles a coalesced heartbeat. Accepting it grants the leader a lease that starts at `now`,
+    /// during which this replica will not vote.
     pub(crate) fn accept_heartbeat(&self, heartbeat: &Heartbeat, now: Instant) -> HeartbeatAnswer {
         if heartbeat.target != self.id.0 || self.state.borrow().status != GroupStatus::Running {
             return HeartbeatAnswer::Refused;
@@ -291,7 +301,8 @@ impl Replica {
             && metrics.running_state.is_ok()
             && self.state.borrow().status == GroupStatus::Running
             && self.handed_over.load(Ordering::Acquire) != term;
-        // If the core is stalled or has lost its majority, let the followers time out.
+        // Send no heartbeats if openraft's core is stalled or has lost its majority, so that the
+        // followers time out and elect another leader.
         let alive = metrics
             .last_quorum_acked
             .is_some_and(|at| at.into_inner().elapsed() < self.tuning.lease());
@@ -299,8 +310,9 @@ impl Replica {
             return;
         }
         self.full_followers.sample(&metrics);
-        // Send the commit index as of the previous heartbeat. Followers learn of commits slightly
-        // late and would be behind the current one.
+        // Send the commit index from the time of the previous heartbeat. Followers learn of commits
+        // slightly late, so with the current index they would often seem to be behind, and would
+        // each need a real heartbeat.
         let committed = self
             .previous_commit
             .swap(metrics.cluster_committed.map_or(0, |id| id.index), Ordering::AcqRel);
@@ -336,8 +348,8 @@ impl Replica {
             && configs.all(|voters| 2 * voters.iter().filter(is_heard).count() > voters.len())
     }
 
-    /// Whether the leader's core needs a heartbeat to renew its own lease. This comes as late as
-    /// possible while leaving time for one retry.
+    /// Whether openraft's core must send a heartbeat now to renew its own lease. To save work, this
+    /// becomes true as late as possible while still leaving time for one retry.
     fn wants_heartbeat(&self) -> bool {
         let acked = self.metrics.borrow_watched().last_quorum_acked;
         acked.is_none_or(|at| {
@@ -361,8 +373,8 @@ impl Replica {
             && !self.lease.answering(metrics.current_term, 3 * self.tuning.lease()).is_empty()
     }
 
-    /// Whether this replica leads, and a voter behind a broken link lacks entries. Heartbeats may
-    /// still get through.
+    /// Whether this replica leads, and a voter whose connection fails its probes is missing
+    /// entries. Small messages such as heartbeats may still reach that voter.
     fn cannot_replicate(&self) -> bool {
         let end = self.wal.group(self.group).last.map(|last| last.index);
         let unreachable = self.links.unreachable.lock();
@@ -409,14 +421,16 @@ impl Replica {
                 // Renew early if ticks have been late. A core whose lease expires stops sending
                 // heartbeats, so a short pause of the process would depose it.
                 if tick.is_starved || self.wants_heartbeat() {
-                    // If the core's queue is full, it is busy enough not to need a heartbeat.
+                    // Ignore a full queue. The core is then busy replicating, which renews its
+                    // lease too.
                     let _ = poll_once::ready(self.raft.trigger().heartbeat());
                 }
             }
             ServerState::Follower | ServerState::Candidate
                 if !tick.has_stalled && !self.disk.is_hung() && self.timer.due(tick.now) =>
             {
-                // Hold the pending vote until the request is in the core's queue.
+                // Keep `_pending_vote` alive until the election request is in the core's queue, so
+                // that no heartbeat can grant a lease in between.
                 if let Some(_pending_vote) = self.admit_vote(tick.now) {
                     let _ = poll_once::ready(self.raft.trigger().elect(true));
                 }
@@ -425,8 +439,9 @@ impl Replica {
         }
     }
 
-    /// Passes on the leadership of `term`. Followers then vote despite the leader's lease, so that
-    /// lease and the read leases within it must end first.
+    /// Transfers the leadership of `term` to replica `to`. During a transfer, followers vote
+    /// without waiting for the leader's lease to end. So the followers' read leases are revoked
+    /// first, and this leader stops serving lease reads.
     pub(crate) async fn transfer_leader(self: Arc<Self>, term: u64, to: u64) {
         self.granted_leases.recall(&self.links, self.group, term).await;
         if self.leader().term.0 != term {
@@ -438,11 +453,12 @@ impl Replica {
         let _ = self.raft.trigger().transfer_leader(to).await;
     }
 
-    /// Makes a leader hand over, if the other voters are a majority. Otherwise it stays, and
-    /// serves what it can from memory.
+    /// Transfers leadership away from this replica, if the other voters form a majority without it.
+    /// Otherwise it remains leader and serves what it can from memory.
     fn hand_over(self: &Arc<Self>) {
         let Some((term, successor)) = self.successor() else { return };
-        // If the core is blocked, it sends no heartbeats either, and the followers time out.
+        // The transfer may never run if openraft's core is blocked on the disk. But then the
+        // heartbeats stop too, and the followers elect a new leader after their timeout.
         if let Err(pending) = poll_once::start(self.clone().transfer_leader(term, successor)) {
             tokio::spawn(pending);
         }
@@ -467,9 +483,10 @@ impl Replica {
         configs.iter().all(has_majority).then_some((term, *best))
     }
 
-    /// Fails with `NotLeader` if the disk hangs, so that clients try another replica, unless this
-    /// one still holds the lease. Its core may be blocked on the disk, and would then neither
-    /// answer nor learn who leads.
+    /// Fails with `NotLeader` if the disk hangs and this replica no longer holds the leader's
+    /// lease, so that clients try another replica. Without this check they could wait forever,
+    /// because openraft's core may be blocked on the disk, and would neither answer nor learn of a
+    /// new leader.
     pub(crate) fn check_disk(&self) -> Result<(), RaftError> {
         if self.disk.is_hung() && !self.leads_surely(clock::now()) {
             return Err(RaftError::NotLeader(LeaderHint { process: 0, ..self.leader() }));
@@ -489,8 +506,8 @@ impl Replica {
         let mut voters: Vec<u64> =
             metrics.membership_config.voter_ids().filter(|id| *id != leader).collect();
         drop(metrics);
-        // Deliver deferred entries now. A delivery renews the core's lease, so a later one would
-        // delay the election.
+        // Pass the deferred entries to openraft's core now. Each delivery restarts the core's lease
+        // timer, so delivering them later would delay the election.
         self.deliver_deferred();
         voters.sort_unstable();
         let count = voters.len() as u64;
@@ -571,8 +588,9 @@ impl Replica {
             Ok(Err(_)) => return Err(RaftError::NoQuorum),
             Err(_) => return Err(RaftError::Stopped),
         }
-        // Also wait for our own lease, which is stricter than the core's. On a slow path, the real
-        // replies arrive later than those that we give the core on the followers' behalf.
+        // Also wait for our own lease, which counts only real replies. openraft's confirmation is
+        // not enough, because on a slow network we answer some of its heartbeats locally, before
+        // the followers have.
         let deadline = clock::now() + timeout + self.slack();
         loop {
             match self.lease_read(began) {
@@ -591,7 +609,8 @@ impl Replica {
 /// What a follower says to a coalesced heartbeat.
 pub(crate) enum HeartbeatAnswer {
     Accepted,
-    /// It grants the lease, but has not reached the commit index.
+    /// The follower grants the lease, but has not reached the heartbeat's commit index, so it needs
+    /// a real heartbeat from openraft.
     Behind,
     Refused,
 }
@@ -602,6 +621,7 @@ pub(crate) enum LeaseRead {
     Granted(Term),
     /// The replica has stopped or does not lead.
     Refused(RaftError),
-    /// The core must confirm leadership first.
+    /// The lease does not prove that the read is safe, so openraft's core must first confirm the
+    /// leadership with a majority.
     Ask,
 }

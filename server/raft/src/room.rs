@@ -11,7 +11,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 pub(crate) struct RoomGate {
     check: Option<Arc<dyn RoomCheck>>,
-    /// The end of the last request that passed. It may still be on its way to the log.
+    /// The index of the last entry in the last accepted request. That request may not have reached
+    /// the log yet, so a request that follows it must not be mistaken for one that leaves a gap.
     passed: AtomicU64,
 }
 

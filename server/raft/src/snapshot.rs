@@ -26,7 +26,7 @@ use smallvec::SmallVec;
 use std::sync::{Arc, Weak};
 use tokio::sync::watch;
 
-/// Bytes of one request that a replica sends while it installs a Raft snapshot.
+/// The maximum size of one fetch request that a replica sends while it installs a Raft snapshot.
 const RAFT_FETCH_REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Fetches parts of another replica's state, to install its snapshot or to repair local damage.
@@ -233,8 +233,9 @@ async fn install(
     snapshot: RaftSnapshot,
 ) -> Result<Bytes, InstallError> {
     let last = snapshot.applied.pos.map(log_id_at).ok_or(InstallError::Empty)?;
-    // Refuse a snapshot that would replace committed entries. Check the state machine too, because
-    // a former leader may have applied more than its core knows.
+    // Refuse a snapshot that contradicts entries known to be committed here. Check the state
+    // machine's position as well as openraft's, because on the fast path a former leader may have
+    // applied entries that openraft does not know to be committed.
     let known = [replica.committed(), replica.machine.applied().await];
     if known.into_iter().flatten().any(|at| last > at && last.index <= at.index) {
         return Err(InstallError::Contradiction);

@@ -12,17 +12,20 @@ use ogee_common::clock::{self, Instant};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Replicas get their periodic work on each tick for this long after the last entry. That is well
-/// beyond the time at which deferred entries are due.
+/// After the last entry has arrived, every tick runs the replicas' periodic work for this long.
+/// That is long enough for all deferred entries to be delivered, and an idle process then skips the
+/// work.
 const MAINTAIN_FOR: Duration = Duration::from_millis(200);
-/// A process counts as starved for this long after it has missed half a heartbeat interval.
+/// After one tick has been delayed by half a heartbeat interval, the process counts as short of CPU
+/// for this long, and its leaders renew their leases early.
 const STARVED_FOR: Duration = Duration::from_secs(10);
 
 pub(crate) struct Ticker {
     tuning: RaftTuning,
     last: Instant,
     heartbeat_at: Instant,
-    /// No election timer is due before this time. Checking one costs a cache miss.
+    /// No replica's election timer can expire before this time, so ticks skip checking them. Each
+    /// check would cost a cache miss.
     quiet_until: Instant,
     activity: u64,
     active_at: Instant,
@@ -63,7 +66,8 @@ impl Ticker {
             self.activity = activity;
             self.active_at = now;
         }
-        // Compare with the previous tick's time, so that one scan still follows a long stall.
+        // Use the time of the previous tick instead of the current time, so that the periodic work
+        // still runs once after a pause longer than `MAINTAIN_FOR`.
         if self.last < self.active_at + MAINTAIN_FOR {
             replicas.for_each(|replica| replica.maintain(now));
         }

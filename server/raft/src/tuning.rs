@@ -93,7 +93,8 @@ impl RaftTuning {
         if self.tick < Duration::from_millis(1) || self.tick * 2 > self.heartbeat {
             return Err(TuningError::Tick);
         }
-        // After a suppressed heartbeat, the gap between contacts can reach 1.5 intervals.
+        // openraft skips a heartbeat shortly after other traffic, so the gap between two contacts
+        // can reach 1.5 heartbeat intervals. The election timeout must be safely above that.
         if self.election_min <= self.heartbeat * 2 + self.tick {
             return Err(TuningError::HeartbeatTooLong);
         }
@@ -119,13 +120,16 @@ impl RaftTuning {
         Config {
             cluster_name: "ogee".into(),
             heartbeat_interval: ms(self.heartbeat),
-            // Half the interval, so that the reply to one heartbeat does not suppress the next.
+            // openraft skips a heartbeat if it heard from the follower within this time. Use half
+            // the interval, so that the reply to one heartbeat does not suppress the next.
             heartbeat_min_interval: Some(ms(self.heartbeat / 2)),
-            // Without ticks, this only limits how long a vote or a transfer may take, so use the
-            // highest value that openraft allows.
+            // Our own timer starts the elections, so openraft uses this value only as the timeout
+            // of a vote or transfer request. Use the highest value that it allows.
             election_timeout_min: ms(self.election_max) - 1,
             election_timeout_max: ms(self.election_max),
-            // Two leases give a connected majority time to elect another leader.
+            // A leader that has lost its majority alternates between sending heartbeats and staying
+            // silent, each for two lease periods. The silence gives the other replicas time to
+            // elect a new leader.
             quorum_loss_probe_interval: Some(2 * ms(self.election_max)),
             enable_tick: false,
             enable_pre_vote: Some(true),

@@ -35,7 +35,8 @@ pub enum CommandForm {
     Whole,
     /// A reference from a [`crate::api::WalBypass`], read from the local log.
     Reference,
-    /// Nothing yet: the leader reserves the log slot.
+    /// A placeholder without content, with which the leader reserves a log slot for a later
+    /// command.
     Reserved,
 }
 
@@ -113,7 +114,8 @@ pub(crate) const fn point(id: &LogId) -> LogPoint {
     LogPoint { term: id.leader_id.term, index: id.index }
 }
 
-/// Whether every majority of each voter set includes `replica`. It then has all committed entries.
+/// Whether no majority is possible without `replica`, because it is one of at most two voters in
+/// every voter set. Such a replica has all committed entries.
 pub(crate) fn needs_voter(membership: &Membership, replica: u64) -> bool {
     let sets = membership.get_joint_config();
     !sets.is_empty() && sets.iter().all(|voters| voters.len() <= 2 && voters.contains(&replica))

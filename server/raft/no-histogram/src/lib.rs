@@ -1,8 +1,9 @@
 //! Takes the place of the crate `base2histogram`, and counts nothing.
 //!
-//! The pinned openraft fills histograms even without its feature `runtime-stats`, where nobody can
-//! read them. Their tables cost each daemon 25 MiB (`findings/base2histogram-first-use-memory.sh`).
-//! openraft 0.10.2 leaves them out by itself: delete this crate when we move (ADR 0001).
+//! The pinned openraft fills histograms even without its feature `runtime-stats`, although they
+//! cannot be read without that feature. Their tables cost each daemon 25 MiB
+//! (`findings/base2histogram-first-use-memory.sh`). openraft 0.10.2 leaves them out by itself:
+//! delete this crate when we move (ADR 0001).
 
 use std::fmt;
 use std::marker::PhantomData;

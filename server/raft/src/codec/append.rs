@@ -44,7 +44,9 @@ pub(crate) struct AppendFrame {
     /// The bounds of the frame's entries, needed to interpret the reply.
     pub(crate) prev: Option<LogId>,
     pub(crate) last: Option<LogId>,
-    /// An entry that cannot be sent, so the follower must already have it.
+    /// The index of an entry that the leader cannot send, because its data was stored outside the
+    /// log and has been overwritten. If the follower rejects this frame, it lacks that entry and
+    /// needs a snapshot.
     pub(crate) asks_for: Option<u64>,
 }
 
@@ -141,7 +143,8 @@ fn entry_bytes(entry: &Entry) -> (u8, Bytes) {
     }
 }
 
-/// What `bypass` says about an entry's checksum ([`WalBypass::checksum`]).
+/// Extends the CRC `before` to cover an entry, using the checksums inside its command
+/// ([`WalBypass::checksum`]). Returns `None` if the entry has none.
 fn carried_crc(before: u32, entry: &Entry, bypass: Option<&dyn WalBypass>) -> Option<u32> {
     let EntryPayload::Normal(command) = &entry.payload else { return None };
     bypass?.checksum(before, &command.bytes)

@@ -23,7 +23,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use ogee_common::checksum::crc32c;
 use openraft::raft::TransferLeaderError;
 
-/// Bytes of a manifest in one frame. Other groups share the connection and wait behind each frame.
+/// The most bytes of a manifest in one frame. Frames are kept small because other groups share the
+/// connection and must wait for each frame.
 const MANIFEST_PART_BYTES: usize = 1 << 20;
 
 pub(crate) fn encode_vote(request: &VoteRequest) -> Bytes {
@@ -34,7 +35,8 @@ pub(crate) fn encode_vote(request: &VoteRequest) -> Bytes {
     out.freeze()
 }
 
-/// Rejects a committed vote, which would make the receiver follow a mere candidate.
+/// Decodes a vote request. It rejects a vote that is marked as committed, because that would make
+/// the receiver follow a candidate that has not been elected.
 pub(crate) fn decode_vote(bytes: &[u8]) -> Result<VoteRequest> {
     let mut r = Reader(bytes);
     let mut request = VoteRequest::new(r.vote()?, r.option_log_id()?);
@@ -196,8 +198,9 @@ impl SnapshotPart {
 pub(crate) struct ManifestBuffer(Option<(SnapshotIdentity, Vec<u8>)>);
 
 impl ManifestBuffer {
-    /// Adds a part, and returns the snapshot after its last one. A first part replaces whatever an
-    /// earlier attempt left. Any other must continue the same snapshot without a gap.
+    /// Adds a part of a manifest, and returns the snapshot once the last part has arrived. A part
+    /// at offset 0 discards whatever an earlier attempt left. Any other part must continue the same
+    /// snapshot without a gap.
     pub(crate) fn add(&mut self, part: SnapshotPart) -> Result<Option<RaftSnapshot>> {
         let SnapshotPart { of, offset, bytes } = part;
         let earlier =

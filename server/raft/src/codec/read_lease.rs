@@ -13,12 +13,14 @@ use std::time::Duration;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReadLeaseRequest {
     pub(crate) holder: u64,
-    /// A read needs entries or commits that the leader may be holding back.
+    /// Whether a read on the follower is waiting for entries or a commit index that the leader may
+    /// be delaying in order to batch them.
     pub(crate) is_urgent: bool,
 }
 
-/// The minimum applied index for reads on a follower: a lease of `term` counts only once its holder
-/// has applied `index`. Floors are ordered by term and index, and the greatest applies.
+/// The *floor* of a read lease: a follower with a lease from the leader of `term` may serve reads
+/// only after it has applied `index`. Floors are ordered by term and then index, and the highest
+/// one that the follower has received applies.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ReadFloor {
     pub(crate) term: u64,
@@ -28,7 +30,7 @@ pub(crate) struct ReadFloor {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReadLease {
     pub(crate) floor: ReadFloor,
-    /// Counts from when the request was sent.
+    /// How long the lease lasts, counted from when the follower sent its request.
     pub(crate) duration: Duration,
 }
 

@@ -32,10 +32,12 @@ use std::time::Duration;
 struct GrantState {
     /// Time of the last lease grant.
     made: Option<Instant>,
-    /// Incremented whenever a pending vote begins or ends.
+    /// Incremented whenever a pending vote begins or ends. An unchanged value proves that no vote
+    /// request or election has reached the core in between.
     count: u64,
     open: u32,
-    /// The count and the term of the last AppendEntries that the core has accepted.
+    /// The value of `count` and the term when the core last accepted an AppendEntries. Heartbeats
+    /// of that term may renew the lease as long as `count` still has this value.
     trusted: Option<(u64, u64)>,
     /// The highest term in which this replica may have granted a vote.
     voted: u64,
@@ -92,7 +94,8 @@ impl LeaseGrants {
         }
     }
 
-    /// Grants the leader of `term` a lease from `now` on, if the core certainly follows it.
+    /// Grants the leader of `term` a lease that starts at `now`, but only if openraft's core is
+    /// certain to be following that leader. Returns whether the lease was granted.
     pub(crate) fn renew(&self, term: u64, now: Instant) -> bool {
         let mut inner = self.0.lock();
         let sure = inner.open == 0 && inner.trusted == Some((inner.count, term));
@@ -102,8 +105,9 @@ impl LeaseGrants {
         sure
     }
 
-    /// Makes the leader itself withhold its vote for the lease that began at `since`, even if it
-    /// steps down. A follower's read lease relies on that.
+    /// Makes the leader itself refuse to vote until the lease that began at `since` has ended, even
+    /// if it steps down. Otherwise its vote could elect a new leader while a follower still serves
+    /// reads under its read lease.
     pub(crate) fn withhold_vote(&self, since: Instant) {
         let mut inner = self.0.lock();
         inner.made = inner.made.max(Some(since));
@@ -120,7 +124,8 @@ impl LeaseGrants {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Arrival(u64);
 
-/// Guards a request that may change the core's vote. Drop it after the core has replied or the
+/// Marks a vote request or election that is on its way to openraft's core and may change the core's
+/// vote. While it exists, heartbeats grant no lease. Drop it after the core has replied or the
 /// request is in its queue.
 #[derive(Debug)]
 pub(crate) struct PendingVote {
@@ -136,7 +141,7 @@ impl PendingVote {
         self
     }
 
-    /// The core did not give its vote.
+    /// Records that openraft's core refused the vote request.
     pub(crate) fn refused(&mut self) {
         self.term = 0;
     }

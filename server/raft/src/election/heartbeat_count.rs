@@ -21,7 +21,8 @@ impl HeartbeatCount {
         *seen = if seen.0 == term { (term, seen.1.saturating_add(1)) } else { (term, 1) };
     }
 
-    /// Whether the commit index from the leader of `term` covers everything before process start.
+    /// Whether enough heartbeats have arrived from the leader of `term` that its commit index
+    /// covers everything this replica applied before the process started.
     pub(crate) fn is_enough(&self, term: u64) -> bool {
         let seen = self.0.lock();
         seen.0 == term && seen.1 >= ENOUGH

@@ -24,7 +24,8 @@ struct LeaseState {
     heartbeats: Vec<(u64, Instant, u64)>,
 }
 
-/// The clock of one replica.
+/// Records when each follower last acknowledged this replica as leader, from which the leader's
+/// lease is calculated.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseClock(Mutex<LeaseState>);
 
@@ -64,8 +65,8 @@ impl LeaseClock {
         }
     }
 
-    /// Records that `replica` refused a coalesced heartbeat, so that openraft's next heartbeat is
-    /// really sent.
+    /// Records that `replica` refused a coalesced heartbeat. openraft's next heartbeat to that
+    /// replica is then sent over the network, instead of being answered locally.
     pub(crate) fn refused(&self, replica: u64) {
         let mut inner = self.0.lock();
         inner.heartbeats.retain(|(id, ..)| *id != replica);

@@ -26,7 +26,8 @@ struct TimerState {
     /// Delay between the end of the lease and an election.
     delay: Duration,
     not_before: Instant,
-    /// The leader's process disconnected: campaign as soon as the lease allows, and retry quickly.
+    /// Whether the leader's process has disconnected. If so, this replica campaigns as soon as the
+    /// lease allows, and retries quickly.
     suspect: bool,
     attempts: u32,
     /// A peer granted a pre-vote, so the real election may be in progress.
@@ -82,8 +83,9 @@ impl ElectionTimer {
         }
     }
 
-    /// Records that the core has restarted its own lease, as it does for each delivery of deferred
-    /// entries. It would silently ignore an election request before that lease ends.
+    /// Records that openraft's core has restarted its own lease timer, as it does whenever it
+    /// receives deferred entries. The core would silently ignore an election request before that
+    /// lease ends, so our timer restarts too.
     pub(crate) fn core_renewed(&self) {
         self.inner.lock().heard = clock::now();
     }
@@ -119,7 +121,9 @@ impl ElectionTimer {
     /// called.
     pub(crate) fn quiet_until(&self) -> Instant {
         let inner = self.inner.lock();
-        // Replies to an attempt can move the next one earlier.
+        // Once an election has been attempted, a reply can bring the next attempt forward at any
+        // time. So return a time in the past, which makes the ticker check this timer on every
+        // tick.
         if inner.attempts > 0 { inner.heard } else { inner.heard + self.lease + inner.delay }
     }
 
@@ -136,12 +140,12 @@ impl ElectionTimer {
     }
 }
 
-/// Whether a replica that starts has taken part before.
+/// Whether a starting replica has taken part in its group before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplicaStart {
-    /// It has neither vote nor log.
+    /// The replica has neither a vote nor a log, so it cannot have granted a lease.
     Fresh,
-    /// It may have granted a lease just before the restart.
+    /// The replica has run before, and may have granted a lease just before the restart.
     Again,
 }
 
@@ -150,7 +154,8 @@ pub(crate) struct Tick {
     pub(crate) now: Instant,
     /// Leaders send heartbeats in this tick.
     pub(crate) heartbeat: bool,
-    /// The process did not run for a while.
+    /// Whether this process has just been paused for longer than a heartbeat interval. No election
+    /// starts in such a tick, because heartbeats may be waiting unread.
     pub(crate) has_stalled: bool,
     /// Ticks have lately been late, so the next one may be too.
     pub(crate) is_starved: bool,

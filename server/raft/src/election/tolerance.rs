@@ -21,10 +21,12 @@ const TOLERATE_FOR: Duration = Duration::from_secs(60);
 pub(crate) enum Tolerance {
     #[default]
     Idle,
-    /// `since` is the first ignored request after the last contact with a quorum. An outage before
-    /// it does not count: no election could succeed then.
+    /// Requests from unreachable members are ignored. `since` is the time of the first ignored
+    /// request after the last contact with a quorum. An outage before that request does not count
+    /// towards the limit, because no election could have succeeded during it.
     Ignoring { since: Instant },
-    /// `candidates` are the reachable processes that have asked for votes meanwhile.
+    /// Requests from unreachable members are accepted up to `until`. `candidates` are the reachable
+    /// processes that have asked for votes meanwhile.
     Tolerating { until: Instant, candidates: BTreeSet<u32> },
 }
 

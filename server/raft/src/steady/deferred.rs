@@ -22,10 +22,11 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Larger requests go through the core. They gain little, and would hold their memory longer.
+/// A request larger than this is not deferred, but goes directly to openraft's core. Deferring it
+/// would save little, and would keep its memory in use for longer.
 const REQUEST_BYTES_MAX: usize = 128 << 10;
-/// If the core lags by this many entries, requests go through it, so that the leader feels the
-/// backpressure.
+/// Once this many logged entries have not been processed by openraft's core, further requests take
+/// the normal path through the core. That slows the leader down until the core has caught up.
 const UNKNOWN_ENTRIES_MAX: usize = 1024;
 
 /// The entries that one replica has logged and its core has not seen.
@@ -38,9 +39,10 @@ pub(crate) struct DeferredAppends {
 }
 
 impl DeferredAppends {
-    /// Takes a request, in arrival order. Either logs it and replies after the flush, or returns
-    /// it; the caller must then queue it for the core at once. `follows` says whether the sender
-    /// is certainly this replica's leader.
+    /// Handles an AppendEntries request. Call this in arrival order. If the request can be
+    /// deferred, this logs it and replies after the flush. Otherwise it returns the request, and
+    /// the caller must queue it for openraft's core at once. `follows` says whether the sender is
+    /// certainly this replica's leader.
     pub(crate) fn receive(
         &self,
         request: AppendRequest,
@@ -111,8 +113,9 @@ impl DeferredAppends {
         let delivered = poll_once::start(async move {
             // An error means that the replica has stopped.
             match core.append_entries(batch).await {
-                // A reply to an earlier request of this replica may have raised the core's term.
-                // The log refuses to save that vote if the core lacks entries.
+                // `HigherVote` is not a bug: the reply to one of this replica's own earlier
+                // requests may have raised the core's term. It is safe, because the log refuses to
+                // save a vote while the core has not seen all logged entries.
                 Ok(AppendResponse::Success | AppendResponse::HigherVote(_)) | Err(_) => {}
                 Ok(_) => {
                     let broken = BrokenInvariant("a delivery continues the core's log");

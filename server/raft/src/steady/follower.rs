@@ -14,12 +14,16 @@ use crate::types::{AppendRequest, Entry, LogId};
 use ogee_common::clock::Instant;
 use std::time::Duration;
 
-/// A batch is delivered when it has this many entries. Applying more would delay other groups.
+/// Deferred entries are passed to openraft's core once this many have collected. Applying a larger
+/// batch at once would delay other groups.
 const BATCH_ENTRIES: usize = 64;
-/// A batch of this age is delivered with the next request, when the process is awake anyway.
-/// Keep it below the heartbeat: a core that lags by more refuses heartbeats.
+/// Once the oldest deferred entry is this old, the batch is passed to openraft's core when the next
+/// request arrives, which costs no extra wake-up. This must stay below the heartbeat interval,
+/// because a follower whose core lags by more would refuse heartbeats.
 const BATCH_AGE: Duration = Duration::from_millis(100);
-/// The ticker delivers a batch that has not grown for this long. A delivery delays elections.
+/// If no entry has arrived for this long, the ticker passes the deferred entries to openraft's
+/// core. The time is short because each delivery restarts the core's lease timer, and so delays an
+/// election after the leader has died.
 const BATCH_IDLE: Duration = Duration::from_millis(50);
 
 /// What to do after an AppendEntries has arrived, in this order.
@@ -45,7 +49,8 @@ struct DeferredBatch {
 
 #[derive(Default)]
 pub(crate) struct SteadyFollower {
-    /// The highest term of any request, and the last entry that a request of that term named.
+    /// The highest term of any request received, and the last log id in the requests of that term.
+    /// Only a request that continues from exactly this point may be deferred.
     newest: (u64, Option<LogId>),
     batch: Option<DeferredBatch>,
 }
@@ -75,7 +80,8 @@ impl SteadyFollower {
             });
         }
         self.check_deferred(&request)?;
-        // The earlier entries are usually durable by now, so the core need not wait for a flush.
+        // Deliver only the earlier entries, not those of this request. They are usually durable by
+        // now, so openraft's core need not wait for a flush.
         let deliver = self.take_if(|batch| {
             batch.request.entries.len() >= BATCH_ENTRIES || now >= batch.begun + BATCH_AGE
         });
@@ -91,8 +97,8 @@ impl SteadyFollower {
         Ok(FollowerActions { deliver, route })
     }
 
-    /// The core is about to get a request that may change its vote or log. Returns what to deliver
-    /// before that.
+    /// Call this before openraft's core gets a request that may change its vote or log. Returns the
+    /// deferred entries, which the core must receive first.
     pub(crate) fn on_sync(&mut self) -> Option<AppendRequest> {
         self.take_if(|_| true)
     }

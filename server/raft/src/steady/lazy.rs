@@ -2,7 +2,8 @@
 //!
 //! Two of three replicas commit an entry, and the third costs as much as the second. So a follower
 //! whose last reply came after the commit is *lazy*: [`crate::transport::append_stream`] delays its
-//! next entries until a batch interval ends. That stops as soon as one of its replies comes first.
+//! next entries until a batch interval ends. The follower stops being lazy as soon as one of its
+//! replies arrives before the commit.
 //!
 //! Invariant: this only delays messages, which Raft tolerates, and by at most [`BATCH_INTERVAL`]. A
 //! batch interval ends early if a proposal is late, so a slow or dead follower costs a few
@@ -14,16 +15,19 @@ use parking_lot::Mutex;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// The longest delay. Intervals end together in all groups, so that they share a frame and a flush.
+/// The longest time for which entries are held back from a lazy follower. The intervals of all
+/// groups end together, so that their entries share a frame and a flush.
 pub(crate) const BATCH_INTERVAL: Duration = Duration::from_millis(40);
 /// A batch interval ends at this many entries or bytes, because larger batches save little more.
 const BATCH_ENTRIES: usize = 32;
 const BATCH_BYTES: usize = 128 << 10;
-/// A proposal counts as late after this time plus twice the average latency.
+/// A proposal counts as late if it has no reply after this time plus twice the average latency. The
+/// entries that were held back are then sent at once, in case the commit needs the lazy follower.
 const LATE_AFTER: Duration = Duration::from_millis(1);
 
-/// No follower is lazy if proposals usually take longer. Under such load entries travel in batches
-/// anyway, and on slow disks the faster of two followers is worth more than the CPU time.
+/// Entries are never held back from a follower while the average proposal takes longer than this.
+/// Under such load entries are batched anyway, and on slow disks, committing with the faster of two
+/// followers is worth more than the saved CPU time.
 const USUAL_MAX: Duration = Duration::from_millis(2);
 
 /// Whether this many entries or bytes fill a batch, and so should be sent without delay.
@@ -34,7 +38,8 @@ pub(crate) const fn fills_batch(entries: usize, bytes: usize) -> bool {
 #[derive(Debug, Default)]
 struct IntervalState {
     number: u64,
-    /// What was proposed since a follower began to wait.
+    /// The entries, and their `bytes`, that were proposed since a lazy follower began to wait for
+    /// the end of the interval.
     entries: usize,
     bytes: usize,
     waiting: Vec<Waker>,
@@ -103,7 +108,8 @@ impl LazyReplication {
         self.0.lock().in_step_until.is_some_and(|until| clock::now() < until)
     }
 
-    /// Whether a follower may be lazy now. Simulated disks are slow, and must not prevent it.
+    /// Whether entries may be held back from a follower now. A simulation ignores the latency
+    /// limit, because its disks are so slow that lazy replication would never be tested.
     pub(crate) fn may_delay(&self) -> bool {
         !self.is_in_step() && (self.0.lock().usual <= USUAL_MAX || sim::is_scaled_down())
     }
@@ -130,7 +136,8 @@ impl LazyReplication {
                 reply.await
             }
         };
-        // One stall must not raise the average much, or the next would be noticed late.
+        // Cap the sample, so that one stall does not raise the average latency much. A high average
+        // would delay the detection of the next stall.
         let took = began.elapsed().min(late_after).min(BATCH_INTERVAL);
         let mut state = self.0.lock();
         state.usual = (state.usual * 7 + took) / 8;

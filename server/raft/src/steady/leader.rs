@@ -35,11 +35,13 @@ pub(crate) enum LeaderEvent<'a, C> {
     },
     /// The core has refused to reserve slots.
     Refused(RaftError),
-    /// Unused slots must become blank entries, so that the log is as long as the core assumes.
+    /// Fill all unused slots with blank entries, so that the log becomes as long as openraft's core
+    /// believes it is.
     Close,
     /// Like `Close`, and acknowledgements of all entries so far must reach the core without delay.
     SyncCore,
-    /// Some data of the last `Append` bypasses the log. No other event may come in between.
+    /// The entries in this range, from the last `Append` action, include data that bypasses the
+    /// log. This event must directly follow that action.
     Bypassed(Range<u64>),
     /// `replica` has flushed the log of the leader of `term` up to `index`.
     Flushed {
@@ -47,13 +49,15 @@ pub(crate) enum LeaderEvent<'a, C> {
         term: Term,
         index: u64,
     },
-    /// The state machine has reached `index`, where each set of `voters` needs a majority.
+    /// The state machine has applied the log up to `index`. `voters` are the voter sets in force
+    /// there, and `replies` are the results of the last batch.
     Applied {
         index: u64,
         voters: &'a [BTreeSet<u64>],
         replies: &'a [Proposed],
     },
-    /// The core votes, or truncates its log. So it no longer leads.
+    /// openraft's core is about to vote or to truncate its log, which means that this replica no
+    /// longer leads.
     StepDown {
         truncate_from: u64,
     },
@@ -93,20 +97,23 @@ pub(crate) struct SteadyLeader<C> {
     queued: VecDeque<Proposal<C>>,
     /// Slots that are reserved and not filled.
     open: Range<u64>,
-    /// In log order.
+    /// The slots that have been written to the log but not applied yet, in log order.
     filled: VecDeque<FilledSlot<C>>,
     /// The term of the last reservation, until the core steps down.
     term: Option<Term>,
     /// For each replica, the last index that it has flushed in `term`.
     match_index: BTreeMap<u64, u64>,
-    /// The last index that is known to be committed. The core's may be lower or higher.
+    /// The last index that the fast path knows to be committed. The commit index of openraft's core
+    /// may be lower or higher.
     commit_index: u64,
     applied: u64,
     /// The voter sets at `applied`.
     voters: Vec<BTreeSet<u64>>,
-    /// Covers all unapplied entries whose data bypasses the log.
+    /// A range of indexes that includes all unapplied entries whose data bypasses the log. The fast
+    /// path leaves it to openraft's core to commit them.
     bypassed: Range<u64>,
-    /// The last entry at the time of [`LeaderEvent::SyncCore`].
+    /// The index of the last entry at the time of the last [`LeaderEvent::SyncCore`].
+    /// Acknowledgements of entries up to it are passed to openraft's core without delay.
     sync_index: u64,
     is_stopped: bool,
     actions: VecDeque<LeaderAction<C>>,
@@ -131,7 +138,8 @@ impl<C> SteadyLeader<C> {
         }
     }
 
-    /// Handles an event. The caller then takes all actions. A broken invariant acts like `Stop`.
+    /// Handles an event. Afterwards the caller must take and carry out all queued actions. If an
+    /// invariant is violated, this stops the leader as `Stop` would, and returns the error.
     pub(crate) fn step(&mut self, event: LeaderEvent<'_, C>) -> Result<(), BrokenInvariant> {
         self.handle(event).and_then(|()| self.check_state()).inspect_err(|_| self.stop())
     }
@@ -163,8 +171,9 @@ impl<C> SteadyLeader<C> {
                 let is_pending = self.bypassed.end > self.applied + 1;
                 let start = if is_pending { self.bypassed.start } else { batch.start };
                 self.bypassed = start..batch.end;
-                // Only the core may commit this batch, and it waits for the whole reservation to be
-                // flushed. So fill the remaining slots now.
+                // The fast path does not commit entries whose data bypasses the log, and openraft's
+                // core commits them only once the whole reservation is flushed. So fill the
+                // remaining slots with blank entries now.
                 self.fill(Unused::Blank);
             }
             LeaderEvent::Flushed { replica, term, index } if self.term == Some(term) => {
@@ -244,7 +253,8 @@ impl<C> SteadyLeader<C> {
         }
     }
 
-    /// The commit rule. It stops at the first entry that only the core may commit.
+    /// Advances the commit index over the entries that a majority has flushed. It stops at the
+    /// first entry that only openraft's core may commit (see `is_own_up_to`).
     fn commit(&mut self) {
         let before = self.commit_index;
         while self.is_own_up_to(self.commit_index + 1) && self.has_majority(self.commit_index + 1) {
@@ -255,8 +265,9 @@ impl<C> SteadyLeader<C> {
         }
     }
 
-    /// Whether all entries after `applied` and up to `index` are slots of this term whose data is
-    /// in the log. None of them is then a membership, so `voters` is in force at `index`.
+    /// Whether the fast path may commit all entries after `applied` and up to `index`. They must
+    /// all be slots that this leader filled in its current term, with their data in the log. None
+    /// of them is then a membership change, so `voters` is still in force at `index`.
     fn is_own_up_to(&self, index: u64) -> bool {
         let Some(between) = index.checked_sub(self.applied + 1) else { return true };
         let slot = usize::try_from(between).ok().and_then(|at| self.filled.get(at));
@@ -283,7 +294,8 @@ impl<C> SteadyLeader<C> {
             self.filled.pop_front_if(|slot| slot.pos.index <= index)
         {
             while replies.next_if(|done| done.pos.index < pos.index).is_some() {}
-            // There is no reply if a Raft snapshot has skipped the entry.
+            // The state machine has produced no reply if it skipped this entry by installing a Raft
+            // snapshot.
             let done = replies.next_if(|done| done.pos.index == pos.index);
             let is_replaced = done.is_some_and(|done| done.pos != pos);
             self.reply(proposal, done.filter(|_| !is_replaced).cloned().ok_or(RaftError::Unknown));
@@ -338,8 +350,8 @@ impl<C> SteadyLeader<C> {
         (!self.is_stopped).then(|| entries.collect())
     }
 
-    /// Whether the fast path commits `indexes` of `term` by itself, so that a follower's
-    /// acknowledgement of them need not reach the core soon.
+    /// Whether the fast path can commit `indexes` of `term` without openraft's core. If so, a
+    /// follower's acknowledgement of them may be passed to the core late.
     pub(crate) fn commits_alone(&self, term: Term, indexes: &RangeInclusive<u64>) -> bool {
         self.term == Some(term)
             && self.is_own_up_to(*indexes.end())

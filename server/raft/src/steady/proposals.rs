@@ -23,7 +23,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
-/// A reservation is closed at this age. It bounds how far the core and the followers lag.
+/// At this age, the unused slots of a reservation are filled with blank entries. This bounds how
+/// far openraft's core and the followers lag behind the fast path.
 const RESERVATION_LIFE: Duration = Duration::from_millis(400);
 /// The most slots that a busy leader reserves beyond those it needs.
 const SPARE_SLOTS_MAX: u32 = 31;
@@ -37,14 +38,16 @@ struct ProposalState {
     leader: SteadyLeader<Client>,
     /// Tells the core that all slots of the open reservation are durable.
     on_flush: Option<Completion>,
-    /// The time of the last request for slots, and the small commands since.
+    /// When slots were last requested from openraft's core. `recent` counts the small commands
+    /// proposed since then, to size the next request.
     asked_at: Instant,
     recent: u32,
     failure: Option<FailureCause>,
 }
 
 impl ProposalState {
-    /// Fails if the log may be shorter than the core assumes.
+    /// Fails after any earlier failure, because reserved slots may then be missing from the log
+    /// although openraft's core believes that they were appended.
     fn health(&self) -> io::Result<()> {
         self.failure.clone().map_or(Ok(()), |failure| Err(io::Error::other(failure)))
     }
@@ -56,7 +59,7 @@ pub(crate) struct Proposals {
     replica: u64,
     log: LogStore,
     lazy: Arc<LazyReplication>,
-    /// Wakes [`Self::slots_wanted`]: proposals wait, or something has failed.
+    /// Wakes [`Self::slots_wanted`] when proposals are waiting for slots, or after a failure.
     on_shortage: Notify,
     on_reserved: Notify,
     on_fill: Notify,
@@ -112,7 +115,8 @@ impl Proposals {
             match action {
                 LeaderAction::Reserve => self.on_shortage.notify_one(),
                 LeaderAction::Append { entries, ends_reservation } => {
-                    // The core waits for one flush per reservation, so only the last batch reports.
+                    // openraft's core expects a single flush notification for a whole reservation,
+                    // so attach its callback only to the batch that fills the last slot.
                     let on_flush = state.on_flush.take_if(|_| ends_reservation);
                     if state.failure.is_none() {
                         self.append(state, entries, on_flush);
@@ -188,8 +192,8 @@ impl Proposals {
         }
     }
 
-    /// Waits until proposals lack slots, and returns how many to reserve. Meanwhile it closes a
-    /// reservation that has grown old.
+    /// Waits until some proposals have no log slot, and returns how many slots to reserve. While
+    /// waiting, it closes any reservation that has reached `RESERVATION_LIFE`.
     pub(crate) async fn slots_wanted(self: &Arc<Self>) -> Result<usize, FailureCause> {
         loop {
             let close_at = {
@@ -217,7 +221,8 @@ impl Proposals {
         }
     }
 
-    /// Takes the slots that the core appends. Earlier ones must be closed.
+    /// Takes over the slots that openraft's core is appending for a reservation. The previous
+    /// reservation must be closed.
     pub(crate) fn reserved(
         self: &Arc<Self>,
         term: Term,
@@ -243,8 +248,8 @@ impl Proposals {
         self.step(&mut self.state.lock(), LeaderEvent::Refused(error));
     }
 
-    /// Fills all open slots, so that the log is as long as the core assumes. Fails if that could
-    /// not be done.
+    /// Fills all open slots, so that the log is as long as openraft's core believes it is. Fails if
+    /// they could not be written.
     pub(crate) fn close(self: &Arc<Self>) -> io::Result<()> {
         let mut state = self.state.lock();
         self.step(&mut state, LeaderEvent::Close);
@@ -291,7 +296,8 @@ impl Proposals {
         self.state.lock().leader.commits_alone(term, indexes)
     }
 
-    /// The last index that is known to be committed. The core's may be lower or higher.
+    /// The last index that the fast path knows to be committed. The commit index of openraft's core
+    /// may be lower or higher.
     pub(crate) fn commit_index(&self) -> u64 {
         self.state.lock().leader.commit_index()
     }
@@ -304,9 +310,9 @@ impl ApplyObserver for Proposals {
     }
 }
 
-/// How many spare slots to reserve: as many as will probably be used within half a reservation's
-/// life, given `recent` small commands in `elapsed`. The number grows gradually, so that a burst
-/// wastes few.
+/// How many slots to reserve beyond those needed now. It is the number of small commands expected
+/// within half of `RESERVATION_LIFE`, given that `recent` arrived in `elapsed`. The number grows
+/// gradually, so that a short burst does not leave many slots unused.
 fn spare_slots(recent: u32, elapsed: Duration) -> u32 {
     let expected = (RESERVATION_LIFE / 2 * recent).as_micros() / elapsed.as_micros().max(1);
     u32::try_from(expected).unwrap_or(u32::MAX).min(recent.saturating_mul(2)).min(SPARE_SLOTS_MAX)

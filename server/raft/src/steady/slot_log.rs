@@ -27,7 +27,7 @@ fn is_slot(entry: &Entry) -> bool {
 }
 
 impl SlotLog {
-    /// Appends entries of which either all are slots, or none is.
+    /// Appends a run of entries that are either all reserved slots or all ordinary entries.
     async fn append_run(&self, entries: &[Entry], done: Completion) -> io::Result<()> {
         if let Some(proposals) = &self.proposals {
             proposals.close()?;
@@ -97,7 +97,8 @@ impl RaftLogStorage<TypeConfig> for SlotLog {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        // openraft may have merged a request for slots with a change of the membership.
+        // openraft may combine a reservation of slots and a membership change in one append, so
+        // split the entries into runs of one kind.
         let mut runs = entries.chunk_by(|a, b| is_slot(a) == is_slot(b));
         let last = runs.next_back().unwrap_or_default();
         for run in runs {

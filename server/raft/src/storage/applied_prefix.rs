@@ -2,7 +2,7 @@
 //!
 //! If most members were wiped or restored from older copies, they write different entries at the
 //! same indexes. The check runs before every truncation, and on each AppendEntries before openraft
-//! sees it. openraft does not compare entries up to the commit index (INV), so this replica would
+//! sees it. openraft does not compare entries up to the commit index, so this replica would
 //! otherwise keep its own entries and append the group's after them.
 
 use crate::types::{AppendRequest, LogId, point};
@@ -14,7 +14,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub(crate) struct AppliedPrefix {
     applied: AtomicU64,
-    /// The last index of the newest batch, which may be only partly applied.
+    /// The last index of the batch that the state machine most recently started to apply. That
+    /// batch may be only partly applied.
     begun: AtomicU64,
     /// The last index that openraft knows to be applied. A leader's `applied` may be higher.
     confirmed: AtomicU64,
@@ -67,7 +68,8 @@ impl AppliedPrefix {
         Err(self.stop(kept, applied))
     }
 
-    /// Compares what a leader sends with the entries that are applied here.
+    /// Fails if a current leader sends an entry that differs from the one applied here at the same
+    /// index.
     pub(crate) fn check_append(
         &self,
         request: &AppendRequest,
@@ -82,8 +84,10 @@ impl AppliedPrefix {
         let Some(other) = wal.first_other(group, known.map(|id| point(&id))) else {
             return Ok(());
         };
-        // A deposed leader may hold different entries; that is harmless. After a snapshot and a
-        // crash the vote may be older than the last entry, so check both terms.
+        // A conflict proves divergence only if the sender's term is current, because a deposed
+        // leader may legitimately hold different entries. Take the newest term from both our vote
+        // and our last entry, because after a snapshot install and a crash, the vote may be the
+        // older of the two.
         let log = wal.group(group);
         let newest = log.vote.map_or(0, |vote| vote.term).max(log.last.map_or(0, |last| last.term));
         if request.vote.leader_id.term >= newest {
@@ -106,7 +110,7 @@ impl AppliedPrefix {
     "the group has rolled back entries after {kept} that were committed and applied here up to {applied}"
 )]
 pub struct LogDivergence {
-    /// Last index with no known conflict.
+    /// The last index up to which no conflict with the group's log is known.
     pub kept: u64,
     /// Last index that is applied here.
     pub applied: u64,

@@ -1,5 +1,5 @@
-//! Has a [`WalBypass`] write the data of large entries before [`crate::storage::log_store`] writes
-//! their records.
+//! Passes the data of large entries to a [`WalBypass`], which stores it before
+//! [`crate::storage::log_store`] writes their records.
 //!
 //! ```text
 //!  append ──> the log holds the records ──> task: write the queued data, flush once ──> references
@@ -21,13 +21,14 @@ use tokio::sync::Semaphore;
 /// The most bytes that all replicas of a process write at a time. It is limited because a slow disk
 /// must complete something every two seconds, or it counts as hung ([`crate::hung_disk`]).
 const WRITING_BYTES_MAX: usize = 16 << 20;
-/// A replica's batches start small, and double until one is slow.
+/// The initial size of a replica's batches of bypass writes. The size doubles until a batch takes
+/// `SLOW_BATCH`, up to `BATCH_BYTES_MAX`.
 const BATCH_BYTES_MIN: usize = 1 << 20;
 const SLOW_BATCH: Duration = Duration::from_millis(250);
 const BATCH_BYTES_MAX: usize = WRITING_BYTES_MAX / 2;
 const _: () = assert!(crate::limits::RAFT_COMMAND_BYTES_MAX <= BATCH_BYTES_MAX);
 
-/// What the replicas of a process share.
+/// Limits the bytes that all replicas of a process write outside the log at the same time.
 #[derive(Clone)]
 pub(crate) struct BypassBudget {
     bytes: Arc<Semaphore>,
@@ -58,7 +59,8 @@ struct BypassQueue {
 #[derive(Clone)]
 pub(crate) struct BypassWriter {
     pub(crate) bypass: Arc<dyn WalBypass>,
-    /// Nothing bypasses the log during a catch-up.
+    /// While this is active, large commands stay in the log, because a follower that is catching up
+    /// will need them later.
     pub(crate) catch_up: Arc<CatchUp>,
     queue: Arc<Mutex<BypassQueue>>,
     budget: BypassBudget,

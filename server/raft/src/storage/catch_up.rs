@@ -1,8 +1,9 @@
 //! [`CatchUp`] keeps large commands in the leader's log while a member catches up from a snapshot.
 //!
-//! A reference is useless to a follower once its data is overwritten; the follower then needs
-//! another snapshot. Under load this could repeat forever. So the log keeps whole commands while
-//! the last snapshot is being sent and until the receiver has nearly caught up.
+//! Normally the log keeps only a reference to the data of a large command. Once that data is
+//! overwritten, the entry can no longer be sent, and a follower that lacks it needs another
+//! snapshot. Under load this could repeat forever. So the log keeps whole commands while the last
+//! snapshot is being sent and until the receiver has nearly caught up.
 //! [`crate::transport::network`] sets the state and [`crate::storage::log_store`] reads it.
 
 use crate::storage::learner_pace::LearnerPace;
@@ -18,7 +19,8 @@ use std::time::Duration;
 /// A member that is at most this many entries behind counts as caught up, because it receives
 /// entries before their data is overwritten.
 const CLOSE_ENTRIES: u64 = 64;
-/// A member that is silent this long needs a snapshot anyway, so nothing is kept for it.
+/// A member that has not answered for this long will need a snapshot anyway, so the log stops
+/// keeping large commands for it.
 const AWAY: Duration = Duration::from_secs(10);
 
 /// The catch-up state of one replica. Only relevant on the leader.
@@ -64,8 +66,9 @@ impl CatchUp {
         installed.insert(target, (term, index));
     }
 
-    /// Removes the entries that `target` already has from a snapshot. openraft assumes that the
-    /// snapshot was its last checkpoint, which may be much older.
+    /// Removes from a request the entries that `target` has already received as part of a snapshot.
+    /// openraft would resend them, because it assumes that the snapshot was taken at its last known
+    /// checkpoint, which may be much older.
     pub(crate) fn without_installed(
         &self,
         target: u64,

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Writers may be this far ahead of their share.
+/// Writers may exceed their allowance by this many bytes before their replies are delayed.
 const BURST_BYTES: u64 = 256 << 10;
 /// The longest delay of a reply.
 const WAIT_MAX: Duration = Duration::from_secs(2);
@@ -22,11 +22,12 @@ const STUCK_AFTER: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 struct Account {
     written_bytes: u64,
-    /// The part of `written_bytes` that the learner's progress has paid for.
+    /// The part of `written_bytes` that is allowed by what the learner has received so far. Writers
+    /// wait while they are too far beyond it.
     covered_bytes: u64,
-    /// The learner has the log up to here.
+    /// The last log index that the learner has acknowledged.
     matching: u64,
-    /// `None` while writers need not wait.
+    /// When the learner last received data. `None` while writers need not wait for it.
     received_at: Option<Instant>,
 }
 
@@ -69,8 +70,9 @@ impl LearnerPace {
         }
     }
 
-    /// Records that another replica has fetched `bytes` of state. Writers wait only in the last
-    /// part of a catch-up, because the first install finishes without that and yields to them.
+    /// Records that another replica has fetched `bytes` of a snapshot. Writers are slowed only if
+    /// `is_last_part`, because the first, long install finishes without that and gives way to
+    /// writers instead.
     pub(crate) fn note_fetch(&self, bytes: usize, is_last_part: bool) {
         if self.is_on() {
             self.account.send_modify(|account| account.receive(bytes, is_last_part));
@@ -89,8 +91,8 @@ impl LearnerPace {
         let mut changes = self.account.subscribe();
         let turn = changes.wait_for(|it| is_covered(it) || it.matching >= index || !it.is_moving());
         drop(tokio::time::timeout(WAIT_MAX, turn).await);
-        // If the wait ended early, write off the remaining debt, so that later writers are not
-        // delayed for it.
+        // If the wait ended before the learner had caught up with this write, count the write as
+        // covered anyway, so that later writers are not delayed for it too.
         self.account.send_if_modified(|account| {
             let is_forgiven = !is_covered(account);
             if is_forgiven {

@@ -48,7 +48,8 @@ pub(crate) struct LogStore {
     deferred: Arc<AtomicUsize>,
 }
 
-/// openraft wants to change a log whose end it does not know. This is a bug of ours.
+/// openraft's core tried to change the log before it had been given all deferred entries. This
+/// indicates a bug in Ogee's fast path.
 #[derive(Debug, thiserror::Error)]
 #[error("raft wants to {0} and has not seen all logged entries")]
 struct StaleCore(&'static str);
@@ -128,7 +129,8 @@ impl LogStore {
         self.writer = Some(BypassWriter::new(bypass, budget));
     }
 
-    /// Keeps large commands whole while `catch_up` is active. Call this before using the log.
+    /// Makes large commands stay in the log, instead of bypassing it, while `catch_up` is active.
+    /// Call this before using the log.
     pub(crate) fn whole_during(&mut self, catch_up: Arc<CatchUp>) {
         if let Some(writer) = &mut self.writer {
             writer.catch_up = catch_up;
@@ -164,8 +166,9 @@ impl LogStore {
         self.deferred.load(Ordering::Acquire)
     }
 
-    /// Appends commands that openraft will append later. `done` runs once they and all earlier
-    /// entries are durable. If the log has ended, `done` is dropped, and so is the replica.
+    /// Writes commands to the log ahead of openraft's core, which will receive them later. `done`
+    /// runs once they and all earlier entries are durable. If the log has failed or closed, `done`
+    /// is never called, and the replica stops.
     pub(crate) fn append_deferred(&self, entries: Vec<Entry>, done: Completion) {
         let entries: Vec<LogEntry> = entries.into_iter().flat_map(encode).collect();
         self.deferred.fetch_add(entries.len(), Ordering::AcqRel);
@@ -247,7 +250,8 @@ impl LogStore {
         held.iter_mut()
             .zip(appended.iter().flatten())
             .for_each(|(held, stamp)| held.stamp = *stamp);
-        // Submit even if the append failed, because the bypass expects these entries.
+        // Submit the entries even if the append failed. The bypass was already told to expect them,
+        // and would otherwise wait for them forever.
         writer.submit(&self.wal, self.group, held);
         appended.map(|_| Stored::Bypassed)
     }
@@ -321,7 +325,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let mut entries = self.read(start..end, WAL_READ_BYTES_MAX).await?;
-        // For references from before a restart, the log counted only the reference's size.
+        // Apply the size limit again, with the sizes of the whole commands. For references that
+        // were recovered after a restart, the log has counted only the size of the reference.
         let mut bytes = 0;
         let fitting = entries.iter().take_while(|entry| {
             bytes += self.sent_bytes(entry);

@@ -36,11 +36,11 @@ use tokio::sync::{Mutex, watch};
 
 type Call<'a, T> = BoxFuture<'a, Result<T, StateMachineError>>;
 
-/// Is told how far the state machine has applied. Calls are made under the machine's lock, and so
-/// are in order.
+/// Receives a notification after each batch that the state machine applies. The calls are made
+/// under the machine's lock, and so arrive in log order.
 pub(crate) trait ApplyObserver: Send + Sync {
-    /// It has reached `index`, where `membership` is in force. `replies` are those of the last
-    /// batch.
+    /// Called when the state machine has applied the log up to `index`. `membership` is in force at
+    /// that index, and `replies` are the results of the last batch.
     fn applied(self: Arc<Self>, index: u64, membership: &StoredMembership, replies: &[Proposed]);
 }
 
@@ -146,12 +146,14 @@ struct MachineState {
     /// The state machine's position.
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// The position that openraft knows. It may lag `applied`.
+    /// The applied position as openraft knows it. It may lag behind `applied`, because the fast
+    /// path and snapshot installs advance the state machine first.
     confirmed: Option<LogId>,
     /// The position of the last installed snapshot.
     installed: Option<LogId>,
     checkpoint: Option<SnapshotMeta>,
-    /// A batch failed halfway, so `applied` is wrong.
+    /// Whether applying a batch has failed partway. `applied` then no longer describes the state,
+    /// so all further use fails.
     is_broken: bool,
 }
 
@@ -169,7 +171,7 @@ impl MachineState {
 }
 
 pub(crate) struct SharedMachine {
-    /// Group and replica, for a simulation.
+    /// The group id and replica id under which applied entries are reported to the simulation.
     name: (u64, u64),
     /// See [`StateMachine::INSTALLS_CHANGES_ONLY`].
     pub(crate) installs_changes_only: bool,
@@ -227,7 +229,8 @@ impl SharedMachine {
         if inner.is_broken {
             return Err(MachineFault::Broken);
         }
-        // Both openraft and the fast path apply. A repeat is normal; a gap would lose a write.
+        // Both openraft and the fast path apply entries, so skip those that are already applied. A
+        // gap is an error, because it would lose a write.
         let next = inner.applied.map_or(0, |at| at.index + 1);
         batch.retain(|entry| entry.log_id.index >= next);
         for (expected, entry) in (next..).zip(&batch) {
@@ -257,7 +260,8 @@ impl SharedMachine {
         Ok(done)
     }
 
-    /// An entry as the state machine gets it. Notes a new membership.
+    /// Converts an entry to the form that the state machine takes. If it is a membership change,
+    /// also records the new membership.
     fn convert(&self, inner: &mut MachineState, entry: Entry) -> ApplyEntry {
         let pos = pos_of(&entry.log_id);
         let kind = match entry.payload {
@@ -299,7 +303,9 @@ impl SharedMachine {
         let bytes: &[u8] = match kind {
             EntryKind::Blank => &[],
             EntryKind::Command(bytes) | EntryKind::Membership(bytes) => bytes,
-            // If the simulation saw this entry at all, it did so before the restart.
+            // A reference appears only in the replay after a restart, and lacks the command's
+            // bytes. Do not report it: if this replica applied the entry before the restart, it was
+            // reported then.
             EntryKind::Reference(_) => return,
         };
         let (group, replica) = self.name;
@@ -368,7 +374,9 @@ impl SharedMachine {
         };
         if inner.applied >= Some(target) {
             if inner.confirmed < Some(target) {
-                // openraft will adopt the snapshot and purge the log up to it.
+                // The state is already as new as the snapshot, but openraft does not know that. It
+                // will adopt the snapshot and purge the log up to it, so the state must be made
+                // durable first.
                 inner.machine.checkpoint().await?;
                 inner.checkpoint = Some(meta(target, inner.membership.clone()));
             }
@@ -395,8 +403,9 @@ impl SharedMachine {
 
     async fn checkpoint(&self) -> Result<SnapshotMeta, MachineFault> {
         let mut inner = self.inner.lock().await;
-        // A snapshot was installed since openraft asked. If openraft first saw an equally new
-        // checkpoint, it would ignore the snapshot's confirmation as stale.
+        // Report no checkpoint if a snapshot was installed after openraft asked for one. If
+        // openraft saw an equally new checkpoint first, it would ignore the snapshot's confirmation
+        // as stale.
         if inner.awaits_confirmation() || inner.is_broken {
             return Ok(SnapshotMeta::default());
         }
@@ -461,7 +470,8 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
             let mut inner = self.shared.inner.lock().await;
             inner.confirmed = inner.confirmed.max(last);
             self.shared.applied_prefix.confirm(last);
-            // The entries that were skipped come first.
+            // Entries that were already applied, by the fast path or through a snapshot, have no
+            // reply. They are always at the start of the batch.
             let skipped = std::iter::repeat_n(None, responders.len() - done.len());
             let replies = skipped.chain(done.into_iter().map(|done| Some(done.reply)));
             for (responder, reply) in responders.into_iter().zip(replies) {
@@ -475,7 +485,8 @@ impl RaftStateMachine<TypeConfig> for MachineAdapter {
 
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Checkpointer> {
         let inner = self.shared.inner.lock().await;
-        // openraft must not see a checkpoint beyond its applied index before the confirmation.
+        // Take no checkpoint while openraft has yet to confirm an installed snapshot, because the
+        // checkpoint would lie beyond the applied index that openraft knows.
         if !force && inner.awaits_confirmation() {
             drop(inner);
             self.shared.checkpoints.send_modify(|n| *n += 1);

@@ -2,8 +2,9 @@
 //!
 //! A snapshot is installed before openraft drops the log that it replaces ([`crate::snapshot`]). A
 //! crash in between can leave uncommitted entries at or after the snapshot's position, which
-//! openraft treats as corruption. The checkpoint is committed, so entries that contradict it are
-//! not and can be removed. Invariant: an entry that may be committed is never removed.
+//! openraft treats as corruption. The checkpoint holds only committed state, so entries that
+//! contradict it cannot be committed and may be removed. Invariant: an entry that may be committed
+//! is never removed.
 
 use crate::storage::log_store::LogStore;
 use crate::types::LogId;
@@ -37,7 +38,8 @@ pub(crate) async fn align(log: &mut LogStore, applied: Option<LogId>) -> Result<
     }
     let (Some(at), Some(last)) = (applied, last_log_id) else { return Ok(()) };
     if last.index < at.index || last_purged_log_id.is_some_and(|purged| purged.index == at.index) {
-        // openraft itself drops a log that ends before the checkpoint.
+        // There is nothing to repair if the log ends before the checkpoint, because openraft
+        // discards such a log itself.
         return Ok(());
     }
     let entries = log.try_get_log_entries(at.index..=at.index).await?;

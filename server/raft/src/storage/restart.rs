@@ -16,7 +16,8 @@ use openraft::{EntryPayload, RaftLogReader as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-/// The increase of the term: more than the number of elections that a replica can have missed.
+/// How far a restart after data loss raises the term. It exceeds the number of elections that the
+/// replica can have missed, so the new term is higher than any that the group used before.
 const TERM_LEAP: u64 = 1 << 20;
 
 /// How a replica continues from its log.

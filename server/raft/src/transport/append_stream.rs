@@ -5,7 +5,8 @@
 //!
 //! Invariants: frames are sent in request order, and the follower passes them to its Raft in that
 //! order ([`crate::inbound`]). Replies are yielded in frame order. The first error ends the stream.
-//! Slowness is no error, unless the follower needs entries that the leader wants to purge.
+//! A slow follower does not end the stream, unless it still needs entries that the leader wants to
+//! purge.
 //!
 //! A large request is split into several frames, each with its own reply. openraft allows this
 //! because a reply only says how far the logs match. Entries stored by reference first go through
@@ -33,12 +34,14 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// AppendEntries frames in flight to one follower of one group; more wait in the log.
+/// The most AppendEntries frames in flight to one follower of one group. Further entries wait in
+/// the log.
 const RAFT_PIPELINE_FRAMES_MAX: usize = 16;
 /// Entry payload bytes in flight to one follower of one group. One frame may exceed the limit.
 const RAFT_PIPELINE_BYTES_MAX: usize = 16 << 20;
-/// The limit for the learner of a sole voter. It is lower because the connection is shared with
-/// groups that already need that peer for their commits again.
+/// Replaces `RAFT_PIPELINE_BYTES_MAX` for a learner that is catching up with a sole voter. It is
+/// lower because other groups share the connection, and may already need that peer for their
+/// commits.
 const LEARNER_PIPELINE_BYTES_MAX: usize = 1 << 20;
 
 /// How long a commit update waits for entries to piggyback on. Under light load this saves one
@@ -69,30 +72,35 @@ struct InFlightFrame {
 pub(crate) struct AppendStream<'a, S> {
     peer: &'a PeerClient,
     link: Link,
-    /// `None` once it has ended.
+    /// The requests from openraft. `None` once that stream has ended.
     requests: Option<S>,
-    /// A request whose entries are being read back.
+    /// A request that is waiting for the data of its large entries, which bypassed the log, to be
+    /// read back from the store.
     reading_back: Option<BoxFuture<'a, AppendRequest>>,
     /// Frames of the last request that wait for room.
     waiting: SmallVec<[AppendFrame; 1]>,
-    /// The last reply to entries came after their commit.
+    /// Whether this follower's last acknowledgement arrived after the entries were already
+    /// committed. If so, its next entries may be delayed and batched.
     is_lazy: bool,
-    /// The interval that `waiting` waits for, and its latest end. Meanwhile openraft collects
-    /// further entries into its next request.
+    /// While the frames in `waiting` are delayed for batching: the number of the batch interval,
+    /// and a timer for its end. Meanwhile openraft collects further entries into its next request.
     interval: Option<(u64, Timer)>,
-    /// A frame that only updates the commit index. The first frame of a stream is never held, so
-    /// heartbeats are not delayed.
+    /// A frame that only updates the commit index, and is held back in case new entries can carry
+    /// the update instead. The first frame of a stream is never held, so heartbeats are not
+    /// delayed.
     held: Option<AppendFrame>,
     hold_timer: Option<Timer>,
     in_flight: VecDeque<InFlightFrame>,
     in_flight_bytes: usize,
     timer: Option<Timer>,
-    /// The last answer, if no commit waits for it.
+    /// The follower's last reply, if it is being held back from openraft's core because no commit
+    /// depends on it. The next reply may replace it.
     coalesced: Option<Item>,
     /// The frames and bytes that `coalesced` stands for.
     coalesced_frames: usize,
     coalesced_bytes: usize,
-    /// `coalesced` is released when this interval ends early.
+    /// The batch interval in which `coalesced` was held back. If that interval ends early, the
+    /// reply is released at once.
     coalesced_interval: u64,
     coalesced_timer: Option<Timer>,
     /// A reply that followed `coalesced` but does not supersede it.
@@ -255,8 +263,9 @@ where
         Ok(reply.into_stream_result(done.frame.prev, done.frame.last))
     }
 
-    /// Ready when an overdue frame blocks a purge. The stream must then fail, because openraft
-    /// purges nothing that a stream may still need.
+    /// Ready when a frame has gone unanswered for too long and the leader wants to purge its
+    /// entries. The stream must then fail, because openraft does not purge entries that an open
+    /// stream may still need.
     fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             let Some(first) = self.in_flight.front() else { return Poll::Pending };
@@ -269,8 +278,8 @@ where
         }
     }
 
-    /// Handles a reply, and decides whether to replicate lazily. Returns whether the reply may be
-    /// coalesced: the core can do without it for now.
+    /// Handles a follower's reply, and decides whether its next entries may be delayed. Returns
+    /// whether the reply may be held back from openraft's core, because no commit depends on it.
     fn take_reply(&mut self, frame: &AppendFrame, item: &Item) -> bool {
         let Ok(Ok(Some(matching))) = item else { return false };
         let GroupNetwork { proposals, lazy, lazy_replication, .. } = &self.peer.net;
@@ -280,7 +289,8 @@ where
             let is_committed = may_coalesce
                 || proposals.as_ref().is_some_and(|p| p.commit_index() >= matching.index);
             self.is_lazy = *lazy_replication && is_committed;
-            // The next commit may need this follower too.
+            // If this reply was needed for the commit, the next one probably is too, so stop
+            // delaying this follower's entries.
             self.interval.take_if(|_| !self.is_lazy);
             if let Some(proposals) = proposals {
                 let term = Term(frame.term);

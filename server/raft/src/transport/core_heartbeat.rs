@@ -16,10 +16,11 @@ use ogee_common::clock;
 use openraft::raft::{StreamAppendError, StreamAppendResult};
 use std::time::Duration;
 
-/// How long the core waits for the real answer.
+/// How long openraft's core is left waiting for the follower's real reply to a heartbeat, before we
+/// may answer on the follower's behalf.
 const LATE_AFTER: Duration = Duration::from_millis(50);
-/// Upper limit of the extra time for slow paths. It bounds how long a leader that can send but not
-/// receive keeps its group waiting.
+/// Upper limit of the extra time that a follower on a slow network path gets to answer. It bounds
+/// how long a leader that can send but not receive keeps its group from electing another.
 const SLACK_MAX: Duration = Duration::from_secs(2);
 
 type Answer = Result<StreamAppendResult<TypeConfig>, RpcError>;
@@ -28,8 +29,8 @@ pub(super) async fn answer(peer: &mut PeerClient, request: AppendRequest) -> Ans
     let PeerClient { net, target, process, late_heartbeat, .. } = peer;
     let term = request.vote.leader_id.term;
     let accepted = Ok(Ok(request.prev_log_id));
-    // Of a late reply, only a higher vote still matters. Any other reply was about an earlier
-    // position.
+    // If the reply to an earlier heartbeat has arrived late, pass it on only if it reports a higher
+    // vote, which deposes this leader. Any other late reply describes an outdated log position.
     if let Some(Ok(deposed @ Ok(Err(StreamAppendError::HigherVote(_))))) =
         late_heartbeat.try_join_next()
     {

@@ -20,12 +20,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A follower that is silent for this long, or this far behind, cannot stand in for a full one.
+/// A follower that has not answered for this long, or whose log lags by this much time, does not
+/// count towards a majority that would do without a full follower.
 const LAG_MAX: Duration = Duration::from_secs(2);
 
 /// How well a follower keeps up with the leader's log.
 struct Progress {
-    /// The end of the log when the follower last reached its previous goal.
+    /// The log index that the follower must reach next: the end of the leader's log at
+    /// `reached_at`, when the follower reached its previous goal. The age of `reached_at` measures
+    /// its lag.
     goal: u64,
     reached_at: Option<Instant>,
 }
@@ -57,7 +60,7 @@ impl Followers {
     }
 }
 
-/// The full followers of one replica.
+/// A leader's record of which of its followers have full disks, and of how well the others keep up.
 pub(crate) struct FullFollowers {
     published: CoreMetrics,
     lease: Arc<LeaseClock>,
@@ -85,7 +88,8 @@ impl FullFollowers {
         self.followers.lock().sample(metrics);
     }
 
-    /// Whether this replica leads, and cannot commit without a full follower that `is_chosen`.
+    /// Whether this replica leads, and cannot commit without one of its followers whose disk is
+    /// full. Only followers for which `is_chosen` returns true are considered.
     pub(crate) fn needs(&self, is_chosen: impl Fn(u64) -> bool) -> bool {
         if self.followers.lock().full.is_empty() {
             return false;
@@ -103,8 +107,9 @@ impl FullFollowers {
             [lag, self.lease.silence(*term, id)].iter().all(|it| it.is_some_and(|it| it < LAG_MAX))
         };
         let is_needed = |follower: u64, voters: &BTreeSet<u64>| {
-            // Another full follower is no substitute for one that is up to date, because an
-            // up-to-date follower needs less of its reserve than one that is behind.
+            // Count the replicas that could form a majority without `follower`. Another full
+            // follower counts only if it is up to date and `follower` is not, because the one that
+            // is up to date needs less of its reserve.
             let stands_in = |id: u64| {
                 id == metrics.id
                     || (is_current(id) && !(full.contains(&id) && is_current(follower)))

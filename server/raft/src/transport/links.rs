@@ -27,8 +27,9 @@ use tokio::sync::Notify;
 
 /// Initial pause before reopening a lost Raft connection.
 const RAFT_RECONNECT_MIN: Duration = Duration::from_millis(20);
-/// After so many failures in a row to connect [`Lane::Log`], we close [`Lane::Control`] too.
-/// Otherwise a leader that cannot replicate would keep its followers from replacing it.
+/// After this many consecutive failures to connect [`Lane::Log`], we close [`Lane::Control`] too.
+/// Otherwise the heartbeats of a leader that cannot replicate would keep its followers from
+/// electing a new leader.
 const LOG_FAILURES_MAX: u32 = 3;
 
 /// What a connection carries. Requests keep their order only within a lane.
@@ -38,7 +39,8 @@ pub(crate) enum Lane {
     Control,
     /// Entries, and whatever must not overtake them.
     Log,
-    /// Fetches, whose replies would delay the acknowledgements of entries.
+    /// Fetches of data for installs and repairs. They have their own connection because their large
+    /// replies would delay the acknowledgements of entries.
     Fetch,
 }
 
@@ -123,7 +125,8 @@ impl Links {
         self.identity.process
     }
 
-    /// Has the links to these processes probed, and adopts the results so far.
+    /// Asks the network layer to probe the links to these processes, and updates `unreachable` from
+    /// the probes so far.
     pub(crate) fn monitor(&self, processes: BTreeSet<u32>) {
         let others = processes.into_iter().filter(|process| *process != self.identity.process);
         let addrs: Vec<(u32, String)> = others
@@ -261,7 +264,8 @@ impl Links {
             cluster: self.book.identity(process).unwrap_or(self.identity.cluster),
         };
         let link = Link::connect(&self.identity.network, addr, &hello).await?;
-        // An address may have been taken over by another process of the cluster.
+        // Check who answered, because another process of the cluster may have taken over the
+        // address.
         if link.process() == process {
             Ok(link)
         } else {

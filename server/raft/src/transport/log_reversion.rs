@@ -22,7 +22,7 @@ struct Suspect {
     sure: bool,
 }
 
-/// The followers that a leader suspects.
+/// The followers that a leader suspects or knows to have lost entries that they had acknowledged.
 #[derive(Debug, Default)]
 pub(crate) struct LogReversions(Mutex<Vec<Suspect>>);
 

@@ -1,8 +1,9 @@
-//! Finds out what a follower has, without sending it data.
+//! Finds out which entries a follower already has, without sending it any data.
 //!
-//! openraft searches for the end of a follower's log with whole requests, which costs megabytes at
-//! each step. After a lost connection it also resends entries that have already arrived. So a
-//! stream whose first request is large first probes what the follower has.
+//! openraft searches for the end of a follower's log by sending whole requests, which costs
+//! megabytes at each step. After a lost connection it also resends entries that have already
+//! arrived. So if a stream's first request is large, we probe the follower first and leave out the
+//! entries that it has.
 //!
 //! Invariant: a probe is an ordinary AppendEntries without entries.
 
@@ -15,7 +16,8 @@ use ogee_proto::data::Opcode;
 use openraft::EntryPayload;
 use smallvec::SmallVec;
 
-/// One probe is sent for this many bytes of entries.
+/// The distance between two probes, in bytes of entries. It bounds how much data is resent to a
+/// follower that already has it.
 const STEP_BYTES: usize = 128 << 10;
 
 /// Asks the follower whether it has an entry. `None` after an error or a timeout.
@@ -46,7 +48,8 @@ fn sent_bytes(peer: &PeerClient, entry: &Entry) -> usize {
     }
 }
 
-/// Removes the entries that the follower has. Returns `false` if it would refuse the request.
+/// Probes the follower, and removes from `request` the entries that it already has. Returns `false`
+/// if the follower lacks even the entry before the request, and so would refuse it.
 pub(super) async fn skip_known(peer: &PeerClient, request: &mut AppendRequest) -> bool {
     let mut marks = vec![];
     let mut bytes = 0;

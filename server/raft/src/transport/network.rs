@@ -32,11 +32,12 @@ use std::future::ready;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The longest time for which sending a snapshot waits for the current log to be applied.
+/// Before sending a snapshot, the leader waits at most this long for its current log to be applied.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Replicas that are silent this long are not expected to help commit entries.
 const SILENT: Duration = Duration::from_secs(1);
-/// The pause after a full disk has refused a snapshot. Each attempt costs a checkpoint.
+/// The pause before sending another snapshot to a follower that refused the last one because its
+/// disk is full. It is long because each attempt costs the leader a checkpoint.
 const NO_ROOM_PAUSE: Duration = Duration::from_secs(5);
 
 type Result<T, E = RpcError> = std::result::Result<T, E>;
@@ -85,8 +86,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            // Take the request before connecting, because openraft backs off while producing it.
-            // Failing earlier would retry in a busy loop while the peer is down.
+            // Take the first request before connecting, because openraft applies its retry backoff
+            // while it produces that request. Failing before this point would cause a busy loop
+            // while the peer is down.
             let Some(first) = input.next().await else {
                 return Ok(stream::empty().boxed());
             };
@@ -148,9 +150,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 }
 
 impl PeerClient {
-    /// Waits until the current log is applied. Large commands from before the catch-up began are
-    /// references, so the snapshot should include them. Gives up if there is no majority without
-    /// the receiver, because nothing can be applied then. The receiver may need a second snapshot.
+    /// Waits until the leader has applied its current log, so that the snapshot covers those
+    /// entries. Large commands from before the catch-up are stored only as references, and may
+    /// become impossible to send. Gives up if there is no majority without the receiver, because
+    /// nothing can be applied then. The receiver may then need a second snapshot.
     async fn wait_until_applied(&self) {
         let Some(mut core) = self.net.published.get().cloned() else { return };
         match &self.net.proposals {

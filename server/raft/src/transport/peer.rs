@@ -34,7 +34,8 @@ type Result<T, E = RpcError> = std::result::Result<T, E>;
 pub(crate) enum PeerRefused {
     #[error("replica {target} answered {status:?}")]
     Status { target: u64, status: Status },
-    /// The peer lacks an entry whose data was overwritten here, so it needs a snapshot.
+    /// The peer lacks an entry that we cannot send, because its data bypassed the log and has since
+    /// been overwritten. The peer needs a snapshot.
     #[error("entry {index}, which replica {target} lacks, is gone")]
     Gone { target: u64, index: u64 },
     #[error("replica {0} gave no answer")]
@@ -45,7 +46,7 @@ pub(crate) fn unreachable(error: &(impl std::error::Error + 'static)) -> RpcErro
     RpcError::Unreachable(Unreachable::new(error))
 }
 
-/// What the clients of one group share.
+/// The state that a replica's connections to all other members of its group share.
 #[derive(Clone)]
 pub(crate) struct GroupNetwork {
     pub(crate) links: Arc<Links>,
@@ -57,15 +58,17 @@ pub(crate) struct GroupNetwork {
     /// Records replies to AppendEntries.
     pub(crate) lease: Arc<LeaseClock>,
     pub(crate) full_followers: Arc<FullFollowers>,
-    /// An accepted coalesced heartbeat up to this age counts as a heartbeat reply.
+    /// If a follower has accepted a coalesced heartbeat within this time, openraft's own heartbeat
+    /// to it is answered locally instead of being sent.
     pub(crate) fresh: Duration,
     pub(crate) published: CoreMetrics,
-    /// The highest index that another replica needed after its data was overwritten.
+    /// The highest index of an entry that a follower needed but that could not be sent, because its
+    /// data bypassed the log and has since been overwritten.
     pub(crate) gone: Arc<AtomicU64>,
     pub(crate) reversions: Arc<LogReversions>,
     pub(crate) catch_up: Arc<CatchUp>,
     pub(crate) lazy: Arc<LazyReplication>,
-    /// The switch of that name in [`crate::FastPath`].
+    /// Whether messages that no commit waits for are batched; see [`crate::FastPath`].
     pub(crate) lazy_replication: bool,
     pub(crate) proposals: Option<Arc<Proposals>>,
     /// Reads back commands that the log stores by reference.
@@ -78,9 +81,11 @@ pub(crate) struct PeerClient {
     /// The remote replica.
     pub(crate) target: u64,
     pub(super) process: u32,
-    /// [`Lane::Control`] in the client for openraft's heartbeats.
+    /// The connection that this client's AppendEntries use. It is [`Lane::Control`] if openraft
+    /// created the client for heartbeats, and [`Lane::Log`] otherwise.
     pub(super) lane: Lane,
-    /// The heartbeat that is on its way, if any.
+    /// The heartbeat whose reply from the follower is still outstanding, if any. It continues in
+    /// the background after openraft has stopped waiting.
     pub(super) late_heartbeat: JoinSet<Result<StreamAppendResult<TypeConfig>>>,
     /// The target has refused the last entries, as it does while its disk is full or hangs.
     pub(super) is_refusing: AtomicBool,
