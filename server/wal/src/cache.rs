@@ -8,7 +8,8 @@ use super::group::GroupLog;
 use crate::is_large_entry;
 use std::collections::{HashMap, VecDeque};
 
-/// This many stale items in `order` are not worth a sweep.
+/// `order` is cleaned of stale items only when its length exceeds twice the number of live entries
+/// plus this number, so that a small log is not swept constantly.
 const SWEEP_MIN: usize = 1024;
 /// Entries that are already applied and replicated may fill only `1 / CONSUMED_SHARE` of the cache,
 /// because only a change of leader needs them. The rest is for lagging followers.
@@ -18,7 +19,7 @@ const CONSUMED_SHARE: usize = 32;
 pub(super) struct PayloadCache {
     limit: usize,
     bytes: usize,
-    /// `(group, index, stamp)` in order of append.
+    /// The cached entries as `(group, index, stamp)`, oldest first, which is the order of eviction.
     order: VecDeque<(u64, u64, u64)>,
 }
 
@@ -39,7 +40,8 @@ impl PayloadCache {
         self.order.push_back((group, index, stamp));
     }
 
-    /// Requeues a payload under its new stamp, after a bypass write delayed its write.
+    /// Adds a payload to the eviction order again under its new stamp. An entry gets a new stamp
+    /// when its record is released after waiting for a bypass write.
     pub(super) fn moved(&mut self, group: u64, index: u64, stamp: u64) {
         self.order.push_back((group, index, stamp));
     }
@@ -49,7 +51,8 @@ impl PayloadCache {
         self.bytes -= bytes;
     }
 
-    /// Notes that a group's entries up to `index` are applied and sent, and drops the large ones.
+    /// Records that a group's entries up to `index` have been applied and replicated, and evicts
+    /// the large ones among them from the cache at once.
     pub(super) fn consumed(&mut self, log: &mut GroupLog, index: u64, durable_stamp: u64) {
         let first = log.consumed.replace(index).map_or(0, |last| last + 1);
         for index in first.max(log.base.unwrap_or(u64::MAX))..=index {
@@ -71,15 +74,17 @@ impl PayloadCache {
                 if self.bytes <= limit || stamp > durable_stamp {
                     break;
                 }
-                // A held entry is not written yet. It rejoins `order` when it is released.
+                // An entry without a location is still waiting for its bypass write and is not on
+                // disk, so it must stay cached. It rejoins `order` when it is released.
                 if slot.location.is_some() {
                     self.bytes -= slot.cached.take().map_or(0, |b| b.len());
                 }
             }
             self.order.pop_front();
         }
-        // Without the sweep, one group's old entry at the front would let `order` grow with
-        // everything that other groups append and purge.
+        // Remove the items of entries that no longer exist. Otherwise one group's old entry at the
+        // front would block their removal, and `order` would grow with everything that other groups
+        // append and purge.
         let live: usize = groups.values().map(|g| g.slots.len()).sum();
         if self.order.len() > 2 * live + SWEEP_MIN {
             let is_live = |(g, i, s): &(u64, u64, u64)| {

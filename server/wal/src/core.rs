@@ -33,7 +33,8 @@ struct QueuedRecord {
     group: u64,
     record: WalRecord,
     payload: Bytes,
-    /// Entries only.
+    /// For an entry record, the entry's number in the log-wide order of appends. Other records do
+    /// not use it.
     stamp: u64,
     releases: Releases,
     done: Option<Completion>,
@@ -47,15 +48,16 @@ struct QueuedRecord {
 pub(super) struct Segment {
     pub(super) number: u64,
     pub(super) file: Arc<LogFile>,
-    /// Live entries in it.
+    /// The number of entries in this segment that have not been purged or truncated.
     pub(super) live: u64,
-    /// Bytes of bypassed data that its entries refer to but [`Tail::outside`] does not count. It is
-    /// 0 after a restart.
+    /// Bytes that this segment's entries wrote outside the log, beyond those counted in
+    /// [`Tail::outside`]. Trimming adds them to the segment's size. It is 0 after a restart.
     pub(super) excess: u64,
 }
 
-/// When disk space is plentiful, this many bytes of bypassed data count as one byte of a segment's
-/// content. Otherwise large writes would create many segments that stay almost empty.
+/// Data that bypasses the log counts towards filling the segment that refers to it. When disk space
+/// is plentiful, only one in this many bytes counts, because large writes would otherwise create
+/// many segments that stay almost empty.
 const BYPASSED_PER_BYTE: u64 = 8;
 
 /// Whether the log accepts work.
@@ -85,7 +87,8 @@ pub(super) struct Tail {
     pub(super) number: u64,
     pub(super) file: Arc<LogFile>,
     pub(super) offset: u64,
-    /// Bytes of bypassed data that count as this segment's content.
+    /// Bytes written outside the log that count towards filling this segment, so that large writes
+    /// also lead to a new segment and old ones can be trimmed.
     pub(super) outside: u64,
 }
 
@@ -104,11 +107,12 @@ pub(super) struct WalCore {
     pub(super) groups: HashMap<u64, GroupLog>,
     pub(super) logged: BTreeMap<u64, GroupState>,
     queue: VecDeque<QueuedRecord>,
-    /// Per group: a held record and all records after it, in order.
+    /// For each group that is waiting for a bypass write: the record that waits, and all the
+    /// group's later records, in order.
     waiting: HashMap<u64, VecDeque<QueuedRecord>>,
     /// Payload bytes in `queue` and `waiting`.
     pub(super) queue_bytes: usize,
-    /// Oldest first; the last one is being written.
+    /// The segments in use, oldest first. The last one is being written.
     pub(super) segments: VecDeque<Segment>,
     /// Segments without live entries, oldest first, all older than `segments`.
     pub(super) freed: VecDeque<(u64, Arc<LogFile>)>,
@@ -131,7 +135,8 @@ pub(super) struct WalCore {
     pub(super) budget_bytes: Option<u64>,
     /// Bytes of a segment that was prepared for the next roll.
     pub(super) prepared_bytes: u64,
-    /// The replica id of each group. Empty outside a simulation.
+    /// The replica id under which each group's flushes are reported to the simulation. Empty
+    /// outside a simulation.
     pub(super) simulated_replicas: BTreeMap<u64, u64>,
 }
 
@@ -179,8 +184,10 @@ impl WalCore {
         }
     }
 
-    /// Releases a held entry. If `bypassed` is set, the record stores it instead of the payload.
-    /// The group's unblocked records move to the end of the queue. Returns the payload bytes saved.
+    /// Lets the record of an entry be written after its bypass write has ended. If `bypassed` is
+    /// set, the record stores that reference instead of the payload. The group's records that were
+    /// waiting behind it move to the end of the queue. Returns the number of payload bytes that the
+    /// log was spared.
     pub(super) fn release_held(
         &mut self,
         group: u64,
@@ -317,7 +324,8 @@ impl WalCore {
         Ok(())
     }
 
-    /// The disk has completed what the writer waited for.
+    /// Records that a disk operation of the writer has completed, which restarts the timer that
+    /// detects a hung disk.
     pub(super) fn note_progress(&mut self) {
         self.waits_since = (self.has_work() || self.is_waiting()).then(clock::now);
     }
@@ -340,13 +348,15 @@ impl WalCore {
         let half = tail.file.bytes() / 2;
         let segments = self.segments.len() as u64;
         let is_over = self.budget_bytes.is_some_and(|max| segments * tail.file.bytes() > max);
-        // Over budget, stop counting bypassed data, so that it adds no more segments. With only the
-        // tail left that would not help, because trimming never frees the tail.
+        // If the log is over its size budget, ignore bypassed data here, so that it causes no
+        // further segments. The exception is a log with a single segment: trimming never frees the
+        // last segment, so a new one is needed to free anything.
         if is_over && segments > 1 { tail.offset >= half } else { tail.covers(half) }
     }
 
-    /// Whether the tail is full when its bypassed data is counted. References are short and
-    /// trimming frees only whole segments, so the writer then rolls early, unless the disk is full.
+    /// Whether the current segment is full if the data that bypassed it is counted too. The writer
+    /// then starts a new segment early, because references are tiny and trimming frees only whole
+    /// segments. Always false on a full disk.
     pub(super) fn is_covered(&self) -> bool {
         !self.no_space && self.tail.as_ref().is_some_and(|tail| tail.covers(tail.file.bytes()))
     }
@@ -477,7 +487,8 @@ impl WalCore {
         let is_idle = !self.has_work() && !self.is_waiting();
         assert!(!is_idle || self.queue_bytes == 0, "an empty queue has no bytes");
         self.durable_stamp = flight.stamp;
-        // One write is in flight at a time, so it was the last batch that was encoded.
+        // Only one write is in flight at a time, so the completed batch is the one that was encoded
+        // last.
         self.durable_sequence = self.sequence;
         for (number, count) in flight.releases {
             let segment = self.segments.iter_mut().find(|s| s.number == number);
@@ -504,10 +515,11 @@ impl WalCore {
         }
     }
 
-    /// Frees the oldest segments without live entries and without readers. Never the tail.
+    /// Frees the oldest segments that have no live entries and no readers. The segment that is
+    /// being written is never freed.
     fn free_segments(&mut self) {
-        // A reader holds a clone of the file while it reads an entry that may have been purged
-        // since.
+        // Also check that nobody else holds the file. A reader may still be reading an entry that
+        // has since been purged, and reusing the segment would overwrite it.
         let is_free = |s: &mut Segment| s.live == 0 && Arc::strong_count(&s.file) == 1;
         while self.segments.len() > 1
             && let Some(oldest) = self.segments.pop_front_if(is_free)
@@ -519,7 +531,8 @@ impl WalCore {
     /// Whether the entry is live and durable, and so are the group's earlier records.
     pub(super) fn is_durable(&self, group: u64, index: u64) -> bool {
         let slot = self.groups.get(&group).and_then(|log| log.slot(index));
-        // A held entry has an old stamp but no location yet.
+        // The stamp alone is not enough. An entry that waits for its bypass write has an old stamp
+        // although it is not written yet, so also require a location.
         slot.is_some_and(|slot| slot.location.is_some() && slot.stamp <= self.durable_stamp)
     }
 

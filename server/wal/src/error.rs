@@ -17,7 +17,8 @@ pub enum WalErrorKind {
     TooBig,
     /// The entry does not follow the last one; nothing was written.
     Gap,
-    /// An earlier write or flush failed, so the log refuses all work (INV).
+    /// An earlier write or flush failed. The log then refuses all work, because it is unknown what
+    /// reached the disk.
     Poisoned,
     /// The log was closed.
     Closed,

@@ -64,7 +64,8 @@ pub struct SavedVote {
 pub(crate) struct GroupState {
     pub(crate) vote: Option<SavedVote>,
     pub(crate) purged: Option<LogPoint>,
-    /// Index of the first entry that may be live; `None` when no entry was ever appended.
+    /// The index of the group's first entry that may still be live; `None` if the group has never
+    /// had an entry.
     pub(crate) base: Option<u64>,
 }
 

@@ -30,14 +30,16 @@ pub(super) struct Slot {
     pub(super) len: usize,
     /// Payload bytes of its record: fewer when its data bypassed the log.
     pub(super) stored: usize,
-    /// Log-wide append counter. Distinguishes entries with the same index.
+    /// The entry's number in the order of all appends to the log. It distinguishes this entry from
+    /// a truncated one that had the same index.
     pub(super) stamp: u64,
     pub(super) location: Option<Location>,
     /// The payload while it is cached.
     pub(super) cached: Option<Bytes>,
 }
 
-/// `(segment, number of entries that are no longer live)`, in order.
+/// For each segment, the number of its entries that were purged or truncated, as `(segment, count)`
+/// in segment order.
 pub(super) type Releases = Vec<(u64, u64)>;
 
 #[derive(Debug, Default)]
@@ -51,7 +53,8 @@ pub(super) struct GroupLog {
     pub(super) hole: Option<u64>,
     /// An entry failed verification when it was read back.
     pub(super) damaged: bool,
-    /// Entries up to this index are applied and sent.
+    /// The group's entries up to this index have been applied and replicated, so they may leave the
+    /// cache early.
     pub(super) consumed: Option<u64>,
 }
 

@@ -84,7 +84,7 @@ struct WalShared {
     work: Notify,
     /// Tells appends that the queue became shorter.
     drained: Notify,
-    /// Tells the writer that space is no longer plenty.
+    /// Tells the writer that disk space has become scarce, so that it deletes spare segments.
     less_space: Notify,
     /// Why the log has ended, if it has.
     ended: watch::Sender<Option<WalError>>,
@@ -211,8 +211,8 @@ impl Wal {
         }
     }
 
-    /// Becomes `Some` when the log closes or fails. On failure, the process stops its replicas
-    /// (INV).
+    /// Becomes `Some` when the log closes or fails. On failure, the process must stop all its
+    /// replicas.
     pub fn ended(&self) -> watch::Receiver<Option<WalError>> {
         self.shared().ended.subscribe()
     }
@@ -290,10 +290,10 @@ impl Wal {
         Ok(())
     }
 
-    /// Tells the log whether disk space is plentiful. If so, each segment refers to eight times as
-    /// much bypassed data, so large writes use fewer segments. The log is then trimmed in larger
-    /// steps, and later small writes may grow it again. So it also keeps twice as many freed
-    /// segments, because a new one must first be filled with zeros.
+    /// Tells the log whether disk space is plentiful. If so, a segment may refer to eight times as
+    /// much bypassed data before a new one is started, so large writes use fewer segments. The log
+    /// then also keeps twice as many freed segments for reuse, because later small writes may make
+    /// it grow again, and a new segment must first be filled with zeros.
     pub fn set_plenty_of_space(&self, has_plenty: bool) {
         let had = std::mem::replace(&mut self.shared().lock().has_plenty_of_space, has_plenty);
         if had && !has_plenty {
@@ -378,8 +378,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Says that nobody is expected to read the group's entries up to `index` again. They leave the
-    /// cache earlier, and stay readable.
+    /// Tells the log that the group's entries up to `index` will probably not be read again. They
+    /// are then evicted from the cache earlier, but can still be read from the disk.
     pub fn set_consumed(&self, group: u64, index: u64) {
         let core = &mut *self.shared().lock();
         if let Some(log) = core.groups.get_mut(&group) {
@@ -387,8 +387,9 @@ impl Wal {
         }
     }
 
-    /// Like [`Wal::append`], but entries with an index in `held` wait for [`Wal::release_held`].
-    /// Returns their stamps, in order.
+    /// Like [`Wal::append`], but the entries with an index in `held` are not written until
+    /// [`Wal::release_held`] is called, because their data is being stored outside the log. Returns
+    /// the stamps that identify them, in order.
     pub fn append_held(
         &self,
         group: u64,
@@ -399,7 +400,8 @@ impl Wal {
         self.change(|core| core.append(group, entries, held, done))
     }
 
-    /// Releases held entries by stamp. Each record stores its reference, or its payload for `None`.
+    /// Lets entries from [`Wal::append_held`] be written, identified by their stamps. For each, the
+    /// log stores the given reference, or the whole payload if that is `None`.
     pub fn release_held(&self, group: u64, bypassed: Vec<(u64, Option<Bytes>)>) {
         let saved = self.change(|core| {
             let saved = bypassed
@@ -525,8 +527,9 @@ impl Wal {
     }
 }
 
-/// Whether an entry of this many bytes travels in a frame of its own. The follower then has its
-/// data aligned for direct IO, and can free its buffer as soon as it is applied.
+/// Whether an entry of this many bytes is sent to followers in a frame of its own. The follower
+/// then receives the data aligned for direct IO, and can free the buffer as soon as that entry is
+/// applied.
 pub fn is_large_entry(bytes: usize) -> bool {
     bytes >= if ogee_common::sim::is_scaled_down() { 16 << 10 } else { 256 << 10 }
 }

@@ -122,7 +122,8 @@ fn fill(group: u64, mut entries: Vec<LogEntry>, stored: &[StoredEntry]) -> Resul
     Ok(entries)
 }
 
-/// How many of the first entries one file read serves.
+/// How many entries from the start of `stored` lie close enough together to be fetched with a
+/// single file read.
 fn span_len(stored: &[StoredEntry]) -> usize {
     let Some(first) = stored.first() else { return 0 };
     let mut end = first.location.offset + first.bytes;

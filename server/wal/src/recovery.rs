@@ -38,7 +38,7 @@ pub(super) struct RecoveredWal {
     pub(super) watermark: Watermark,
     /// Number of the next segment to be written.
     pub(super) next_number: u64,
-    /// An existing file with that number and no valid batch.
+    /// The file of segment `next_number`, if it already exists but holds no valid batch.
     pub(super) empty: Option<Arc<LogFile>>,
 }
 
@@ -134,7 +134,9 @@ fn check_end(found: WatermarkValue, watermark: WatermarkValue) -> Result<()> {
     Ok(())
 }
 
-/// Only the last segments may lack a head: a crash left them unused or tore their first batch.
+/// Checks that the segments are numbered consecutively, and that only the last ones lack a valid
+/// first batch. That is normal there, because a crash may have left them unused or torn their first
+/// write.
 fn check_order(found: &[FoundSegment]) -> Result<()> {
     for pair in found.windows(2) {
         if pair[1].number != pair[0].number + 1 {
@@ -197,7 +199,8 @@ fn replay(
             Err(BatchFault::Unsupported) => {
                 return Err(unsupported("read batch", number, at as u64));
             }
-            // With a successor, the batches up to its head were acknowledged.
+            // An invalid batch here is corruption, not a torn write: the next segment continues
+            // from a later batch, so this one had been acknowledged.
             _ if next_head.is_some() => return Err(corrupt("read batch", number, at as u64)),
             _ => return refuse_later_batches(&bytes, at + ALIGN, log, number, core.sequence),
         };

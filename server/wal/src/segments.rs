@@ -91,7 +91,8 @@ impl SegmentDir {
         })
     }
 
-    /// Whether `error` came from a full disk that left segment `number` under its name.
+    /// Whether a failed attempt to rename or remove segment `number` can safely be retried: the
+    /// disk was full, and the file still has its old name.
     pub(super) fn is_untouched(&self, number: u64, error: &DiskError) -> bool {
         error.kind() == DiskErrorKind::NoSpace && self.dir.holds(&self.path(&segment_name(number)))
     }

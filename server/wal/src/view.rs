@@ -5,7 +5,8 @@ use super::format::{LogPoint, SavedVote};
 use ogee_common::limits::{WAL_CACHE_BYTES, WAL_SEGMENT_BYTES};
 use ogee_disk::LogEngine;
 
-/// Freed segments that are kept for reuse; twice as many with plenty of space.
+/// The default number of freed segments that are kept for reuse. The log keeps twice as many while
+/// disk space is plentiful.
 const WAL_SPARE_SEGMENTS: usize = 16;
 
 /// Sizes of a log. The default is right for a chunkserver.
@@ -16,7 +17,8 @@ pub struct WalOptions {
     pub segment_bytes: u64,
     /// Payload bytes of recent entries kept in memory.
     pub cache_bytes: usize,
-    /// Freed segments kept for reuse; twice as many with plenty of space.
+    /// The number of freed segments that are kept for reuse. The log keeps twice as many while disk
+    /// space is plentiful.
     pub spare_segments: usize,
     /// Free bytes that the log leaves in the file system, unless it cannot continue without them.
     pub free_bytes_min: Option<u64>,
@@ -56,7 +58,8 @@ pub struct WalPressure {
     pub segments: usize,
     /// Total size of those segments.
     pub bytes: u64,
-    /// Bypassed data that [`super::Wal::outside`] counts in addition.
+    /// Bytes written outside the log that [`super::Wal::outside`] counts on top of `bytes` when it
+    /// decides what to trim.
     pub excess_bytes: u64,
     /// Bytes that can be written without allocating on the disk: the rest of the tail, the prepared
     /// and the freed segments.

@@ -41,7 +41,7 @@ const WAL_NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 type Failure = Box<(WalError, Option<InFlightBatch>)>;
 
 pub(super) struct WalWriter {
-    /// Set by `run`.
+    /// The state that the writer shares with the log's handles. `None` until `run` is called.
     shared: Option<Arc<WalShared>>,
     segments: SegmentDir,
     options: WalOptions,
@@ -55,8 +55,8 @@ pub(super) struct WalWriter {
     job: Option<JoinHandle<JobResult>>,
     /// When to retry after the disk was full.
     retry_at: Option<Instant>,
-    /// The disk was too full to rename or remove a freed segment, so that also waits for
-    /// `retry_at`.
+    /// Whether the disk was too full even to rename or remove a freed segment. If so, reusing or
+    /// deleting freed segments also waits until `retry_at`.
     is_reuse_paused: bool,
     /// When the last batch gets its end marker, if nothing follows it.
     end_marker_at: Option<Instant>,
@@ -67,8 +67,8 @@ impl WalWriter {
     async fn write_batch(&mut self, shared: &WalShared) -> Result<(), Failure> {
         let encoded = shared.lock().encode(&mut self.buf);
         let Some((file, offset, flight)) = encoded else { return Ok(()) };
-        // A batch without records at the start of a segment is the end marker of the segment
-        // before.
+        // Schedule an end marker, unless this batch has no records. Such a batch starts a new
+        // segment, and itself serves as the end marker of the previous segment.
         self.end_marker_at = (flight.records > 0).then(|| clock::now() + WAL_MARK_AFTER);
         shared.drained.notify_waiters();
         let buf = std::mem::take(&mut self.buf);
@@ -299,8 +299,9 @@ impl WalWriter {
         let number = self.next_number;
         let options = self.options.clone();
         let bytes = options.segment_bytes;
-        // Waiting for space makes sense only if there are older segments, because trimming never
-        // frees the tail.
+        // If a new segment would leave too little free space, wait for trimming to free an old one
+        // instead. That works only if an older segment exists, because trimming never frees the one
+        // being written.
         let can_be_trimmed = shared.lock().segments.len() > 1;
         self.job = Some(sim::spawn_blocking(move || {
             if freed.is_none() && can_be_trimmed && !segments.has_room(&options) {
@@ -311,8 +312,9 @@ impl WalWriter {
                 (Err(e), Some((old, file))) if segments.is_untouched(old, &e) => {
                     JobResult::Refused(old, file)
                 }
-                // Retry only the creation of a new file. After any other failure to reuse a file,
-                // its name is unknown, so the log must stop.
+                // If the disk was too full to create a new file, retry later. Any other failure
+                // stops the log: after a failed attempt to reuse a freed segment, we do not know
+                // which name the file has.
                 (Err(e), _) if !reused && e.kind() == DiskErrorKind::NoSpace => JobResult::NoRoom,
                 (file, _) => JobResult::Prepared { file, reused },
             }
@@ -355,7 +357,8 @@ impl WalWriter {
         self.retry_at = Some(clock::now() + WAL_NO_SPACE_RETRY);
     }
 
-    /// After a segment's first batch, flushes the watermark.
+    /// Flushes the watermark after a segment's first batch, so that recovery can detect the loss of
+    /// that segment even after a power cut.
     async fn record_new_segment(&mut self) -> Result<()> {
         let op = "record new segment";
         let watermark = Arc::clone(&self.watermark);
@@ -379,7 +382,8 @@ fn prepare_blocking(segments: &SegmentDir, options: &WalOptions) -> Result<Recov
         |log| WalCore::new(log, entry_bytes_max(options.segment_bytes), options.cache_bytes);
     let mut recovered = recovery::recover(&segments.dir, &segments.sub, new_core)?;
     if recovered.empty.take_if(|f| f.bytes() != options.segment_bytes).is_some() {
-        // Prepared under another configuration; nothing was written to it.
+        // The unused next segment was created with a different segment size. It holds no data, so
+        // delete it and prepare a new one.
         segments.remove(recovered.next_number).map_err(|e| WalError::disk("remove segment", e))?;
     }
     if recovered.empty.is_none() {
