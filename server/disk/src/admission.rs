@@ -9,7 +9,8 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::os::fd::RawFd;
 
-/// The most reads of one kind whose misses are tracked. At this limit, all counts are reset.
+/// The most file positions whose cache misses are counted, for short and long reads separately. At
+/// this limit all counts are reset, to bound memory use.
 const READS_MAX: usize = 50_000;
 const MISSES_PER_ATTEMPT: u8 = 4;
 /// A short read counts as sequential if it starts where one of this many recent reads ended.
@@ -21,7 +22,8 @@ const SHORT_READS_PER_FILL: u8 = 16;
 /// A file and a byte offset in it.
 type Position = (RawFd, u64);
 
-/// The misses of each read since its last hit, modulo [`MISSES_PER_ATTEMPT`].
+/// For each file position, the number of cache misses since its last hit, modulo
+/// [`MISSES_PER_ATTEMPT`].
 #[derive(Debug, Default)]
 struct MissCounts(HashMap<Position, u8>);
 

@@ -8,15 +8,17 @@ use bytes::{Buf as _, BytesMut};
 use ogee_common::limits::HUGE_PAGE_BYTES;
 use std::ops::{Deref, DerefMut};
 
-/// Alignment and granularity of direct IO, bytes. A page: devices with 512-byte and with 4 KiB
-/// sectors accept it.
+/// The alignment and granularity of direct IO, in bytes. 4 KiB works on devices with 512-byte
+/// sectors and on those with 4 KiB sectors.
 pub const ALIGN: usize = 4096;
 
-/// A larger buffer returns its pages to the kernel when it is dropped. Recovery reads whole
-/// segments, and the allocator would keep that much for the life of the process.
+/// A buffer larger than this returns its memory to the kernel when it is dropped. Log recovery
+/// reads whole segments, and the allocator would otherwise keep that memory for the life of the
+/// process.
 const KEPT_BYTES_MAX: usize = 8 << 20;
 
-/// At least `bytes` zeros, in one or more whole and aligned units.
+/// Allocates at least `bytes` zeroed bytes. The address and the length are both multiples of
+/// `unit`.
 fn aligned_zeros(bytes: usize, unit: usize) -> BytesMut {
     let bytes = bytes.max(1).next_multiple_of(unit);
     let mut memory = BytesMut::zeroed(bytes + unit);

@@ -17,25 +17,28 @@ use std::path::PathBuf;
 const PART_BYTES: u64 = WAL_SEGMENT_BYTES + METADATA_ROOM_BYTES;
 /// The number of files in a part. The first holds all its bytes; the others only reserve inodes.
 const PART_FILES: u64 = 32;
-/// The most that is added for the compaction of a large metadata store.
+/// Upper limit of the extra ballast that reserves space for RocksDB to compact a large metadata
+/// store.
 const COMPACTION_BYTES_MAX: u64 = 256 << 20;
 
 /// The ballast of a data directory. All methods block.
 #[derive(Debug)]
 pub struct Ballast {
     dir: DataDir,
-    /// The part that only startup releases, so that a program which takes every free byte cannot
-    /// prevent a restart.
+    /// The part of the ballast that is deleted only at startup. It lets the daemon restart even if
+    /// another program has taken all the space that deleting `run` freed.
     start: BallastPart,
     run: BallastPart,
     compaction_bytes: u64,
 }
 
 impl Ballast {
-    /// Its folders in the data directory. One that is missing has been released.
+    /// The folders of the ballast's two parts, in the data directory. A missing folder means that
+    /// its part has been released.
     pub const FOLDERS: [&str; 2] = ["ballast-start", "ballast-run"];
 
-    /// Finds the ballast, and releases it if the file system has no room for a start.
+    /// Finds the existing ballast files, and deletes them if the file system has too little free
+    /// space for the daemon to start.
     pub fn open(dir: DataDir) -> Result<Self> {
         let [start, run] = Self::FOLDERS.map(|n| BallastPart::find(dir.path(n)));
         let mut ballast = Self { dir, start, run, compaction_bytes: 0 };
@@ -63,7 +66,8 @@ impl Ballast {
         self.run.bytes
     }
 
-    /// Releases the part for a running process, if it is held.
+    /// Deletes the part of the ballast that a running daemon may use, if it exists. The part for
+    /// the next startup is kept.
     pub fn release(&mut self) -> Result<()> {
         if self.run.bytes == 0 {
             return Ok(());
@@ -114,7 +118,7 @@ impl Ballast {
     }
 }
 
-/// A folder that is taken and released as a whole.
+/// One part of the ballast: a folder of placeholder files that is created and deleted as a whole.
 #[derive(Debug)]
 struct BallastPart {
     folder: PathBuf,

@@ -34,17 +34,20 @@ const RING_ENTRIES: u32 = 512;
 const PARTS_MAX: usize = 1024;
 /// Maximum parts per read: `user_data` holds the read's id and one byte for the part.
 const READ_PARTS_MAX: usize = 256;
-/// The miss score rises by one for each short read that waits for the device, and falls by this for
-/// each that does not. So it stays high while less than a quarter of them hit the page cache.
+/// The *miss score* estimates whether short reads are missing the page cache. It rises by one for
+/// each miss and falls by this amount for each hit, so it stays high while fewer than a quarter of
+/// the reads hit.
 const HIT_SCORE: usize = 3;
 /// From this miss score on, short reads may use direct IO. The score is capped at twice this value.
 const COLD_SCORE: usize = 32;
-/// A *long* read, of at least this size, does well without the kernel's read-ahead.
+/// A read of at least this many bytes is *long*. It may use direct IO, because it is fast enough
+/// without the kernel's read-ahead.
 const LONG_BYTES_MIN: usize = 256 << 10;
 /// A long read with at least this many parts never fills the page cache, because each part would
 /// start its own read-ahead. The chunk store soon rewrites such data in order, through the cache.
 const SCATTERED_PARTS_MIN: usize = 32;
-/// The limit of a *short* read. Longer reads through the page cache go to the pool.
+/// A read of at most this many bytes is *short*. Larger reads through the page cache run on the
+/// blocking pool, because copying their data would stall the event loop.
 const SHORT_BYTES_MAX: usize = 64 << 10;
 /// Delay before retrying a submission for which the kernel had no memory.
 const SUBMIT_PAUSE: Duration = Duration::from_millis(1);
@@ -68,13 +71,15 @@ pub struct RuntimeEnded;
 /// How the parts of a read are best fetched.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadRoute {
-    /// With [`DataFile::read_nowait`] first. [`ColdReads::read`] gets the parts that miss.
+    /// Try [`DataFile::read_nowait`] first, and pass only the parts that are not cached to
+    /// [`ColdReads::read`].
     Cached,
     /// Read all parts with [`ColdReads::read`], through the page cache. They will probably miss it,
     /// and a miss in [`DataFile::read_nowait`] would reach the device as a separate request instead
     /// of in a batch.
     Batched,
-    /// All with [`ColdReads::read`], past the page cache. The buffer should be page-aligned.
+    /// Read all parts with [`ColdReads::read`] and direct IO, bypassing the page cache. The buffer
+    /// should be page-aligned.
     Direct,
 }
 
@@ -220,7 +225,8 @@ struct PendingRead<B> {
     missing: Vec<usize>,
     /// Number of parts still in flight.
     open: usize,
-    /// `None` after the watcher task has ended.
+    /// Delivers the result to the caller. `None` after the task that collects completions has
+    /// ended.
     done: Option<oneshot::Sender<UnreadParts<B>>>,
     _running: Option<IoGuard>,
 }
@@ -231,9 +237,10 @@ struct ReadRingState<B> {
     next: u64,
     /// Parts in flight across all reads.
     open: usize,
-    /// The short reads of this turn of the loop.
+    /// The ids of the short reads that were queued in this iteration of the event loop, to be
+    /// submitted together.
     batch: Vec<u64>,
-    /// See [`HIT_SCORE`].
+    /// How often recent short reads have missed the page cache; see [`HIT_SCORE`].
     miss_score: usize,
     /// The watcher task has ended.
     ended: bool,
@@ -330,7 +337,8 @@ impl<B> ReadRingState<B> {
     /// Submits the reads of one turn of the loop.
     fn submit_batch(&mut self) {
         self.flush();
-        // Reads that hit the page cache have already completed.
+        // Collect the reads that hit the page cache, which complete during submission. Any read
+        // that is still pending afterwards counts as a miss.
         self.reap();
         for id in self.batch.drain(..) {
             self.miss_score = match self.reads.contains_key(&id) {

@@ -65,7 +65,8 @@ struct LockedDir {
     _lock: File,
     is_encrypted: bool,
     counters: Arc<DataCounters>,
-    /// Free bytes that belong to the ballast.
+    /// The bytes that releasing the ballast has freed. They are not reported as free space, so that
+    /// new data cannot take them.
     withheld_bytes: AtomicU64,
 }
 

@@ -25,8 +25,8 @@ use std::sync::{Arc, OnceLock};
 /// write that creates it, and every later write walks all blocks of its folio. A 4 KiB write costs
 /// 20 us in a 1 MiB folio and 5 us in a 64 KiB folio.
 const WRITE_STEP: u64 = 64 << 10;
-/// The bytes of a file whose cache state can be probed: the size of a full block file. Data beyond
-/// this would always be read through the page cache.
+/// The page cache can be queried for this many bytes at the start of a file, which covers a full
+/// block file. Data beyond this limit would always be read through the page cache.
 const PROBED_BYTES: u64 = 1 << 40;
 
 /// IO counters for the data files of a directory since it was opened.
@@ -34,13 +34,13 @@ const PROBED_BYTES: u64 = 1 << 40;
 pub struct DataCounters {
     /// Bytes written, durable or not.
     pub written_bytes: AtomicU64,
-    /// Those of them that were written with direct IO.
+    /// The part of `written_bytes` that was written with direct IO.
     pub direct_bytes: AtomicU64,
     /// Calls that made a file durable.
     pub syncs: AtomicU64,
     /// Reads that may be waiting for the device.
     pub running_reads: RunningIo,
-    /// The same for writes and flushes.
+    /// Writes and flushes that may be waiting for the device.
     pub running_writes: RunningIo,
 }
 
@@ -137,7 +137,8 @@ impl DataFile {
             let mut aligned = AlignedBuf::with_capacity(buf.len());
             aligned.set_len(buf.len());
             match own.read_exact_at(&mut aligned, offset) {
-                // The device or the file system may have blocks larger than a page.
+                // The kernel rejects the direct read if the device or file system has blocks larger
+                // than 4 KiB. Fall back to a buffered read.
                 Err(e) if e.kind() == InvalidInput => {}
                 read => return read.map(|()| buf.copy_from_slice(&aligned)).map_err(self.fail(op)),
             }
@@ -178,7 +179,8 @@ impl DataFile {
         self.write_with(buf, offset, || {
             if let Some(direct) = self.direct.as_ref().filter(|_| is_aligned) {
                 let written = direct.write_all_at(buf, offset);
-                // The device may have sectors larger than a page.
+                // The kernel rejects the direct write with `InvalidInput` if the device's sectors
+                // are larger than 4 KiB. In that case, fall back to a buffered write.
                 if !written.as_ref().is_err_and(|e| e.kind() == InvalidInput) {
                     written?;
                     self.counters.direct_bytes.fetch_add(buf.len() as u64, Ordering::Relaxed);
@@ -278,8 +280,8 @@ impl DataFile {
     }
 
     /// Makes all earlier writes, holes and size changes durable. Blocks for a flush. Fails with
-    /// `Io` or `NoSpace`. It is then unknown what is durable, even if a retry succeeds. The caller
-    /// must poison its store.
+    /// `Io` or `NoSpace`. After a failure it is unknown what is durable, even if a retry succeeds,
+    /// so the caller must stop using its store.
     pub fn sync_data(&self) -> Result<()> {
         let op = "flush data file";
         let _running = self.counters.running_writes.begin();
@@ -305,14 +307,16 @@ impl DataFile {
             let start = offset - offset % folio;
             self.drop_cached(start, (offset + len).next_multiple_of(folio) - start);
         };
-        // Only read-ahead over long runs creates larger folios than writes do.
+        // For a short range, assume the folio size that our writes create. Larger folios come only
+        // from read-ahead over long runs.
         if len < WRITE_STEP {
             return drop_folios(WRITE_STEP);
         }
         let (usual, largest) = (HUGE_PAGE_BYTES as u64, largest_folio_bytes() as u64);
         drop_folios(usual);
-        // Still larger folios need pages of more than 4 KiB and an unusually long read-ahead. Look
-        // first, because dropping up to 128 MiB for every range would empty the cache.
+        // Even larger folios are rare: they need kernel pages of more than 4 KiB and an unusually
+        // long read-ahead. So widen the range only if it is still cached, because dropping up to
+        // 128 MiB for every range would empty the cache.
         if largest > usual && (self.may_be_cached(offset) || self.may_be_cached(offset + len - 1)) {
             drop_folios(largest);
         }

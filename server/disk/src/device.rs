@@ -29,7 +29,7 @@ struct FileSectors {
 #[derive(Debug, Default)]
 struct DeviceState {
     files: BTreeMap<PathBuf, FileSectors>,
-    /// 0: no limit.
+    /// The device's bandwidth, or 0 for no limit.
     bytes_per_second: u64,
     busy_until_ns: u64,
     /// Space that other programs have taken.

@@ -8,10 +8,12 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// How cryptsetup starts the UUIDs of devices that encrypt. `CRYPT-INTEGRITY`, for one, does not.
+/// The prefixes that cryptsetup gives the UUIDs of encrypting devices. Other cryptsetup devices,
+/// such as `CRYPT-INTEGRITY`, do not encrypt.
 const ENCRYPTING: [&str; 3] = ["CRYPT-LUKS1-", "CRYPT-LUKS2-", "CRYPT-PLAIN-"];
 
-/// Always false on btrfs and ZFS, whose files do not name a block device.
+/// Whether all of a folder's data is stored on dm-crypt. Always false on btrfs and ZFS, where a
+/// file's device number does not identify a block device.
 pub fn is_on_dm_crypt(folder: &Path) -> bool {
     fs::metadata(folder).is_ok_and(|metadata| {
         let number = format!("{}:{}", major(metadata.dev()), minor(metadata.dev()));
@@ -19,7 +21,8 @@ pub fn is_on_dm_crypt(folder: &Path) -> bool {
     })
 }
 
-/// `device` is a block device's folder in sysfs, or a link to it.
+/// Whether every path from a block device down to a disk passes through dm-crypt. `device` is the
+/// device's folder in sysfs, or a link to that folder.
 pub fn is_encrypted(device: &Path) -> bool {
     if device.join("partition").exists() {
         return is_encrypted(&device.join(".."));

@@ -1,8 +1,8 @@
 //! [`DiskError`]: the kind, operation and path of a failed file operation.
 //!
 //! This file maps errno to a kind, so callers need not know the operating system. They refuse work
-//! on `NoSpace`, take the slow path on `WouldBlock`, and otherwise poison the affected component. A
-//! failed write or flush is never retried (`docs/internals/invariants.md`).
+//! on `NoSpace`, take the slow path on `WouldBlock`, and otherwise stop the affected component
+//! permanently. A failed write or flush is never retried (`docs/internals/invariants.md`).
 
 use std::io;
 use std::path::{Path, PathBuf};

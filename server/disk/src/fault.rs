@@ -57,9 +57,9 @@ pub struct FaultRule {
     pub op: DiskOp,
     /// A part of the path; empty matches all.
     pub path_contains: String,
-    /// Matching operations that pass first.
+    /// The number of matching operations that succeed before the fault starts.
     pub skip: u64,
-    /// Matching operations that then fail; `u64::MAX` for all.
+    /// The number of matching operations that then get the fault; `u64::MAX` for all.
     pub times: u64,
     /// The fault to inject.
     pub fault: Fault,
@@ -87,7 +87,8 @@ impl FaultPlan {
         Arc::new(Self { device: Some(device), ..Self::default() })
     }
 
-    /// Makes a simulated disk report no free space. Writes still succeed, as they do in the reserve.
+    /// Makes a simulated disk report that it has no free space. Writes still succeed, as they do on
+    /// a real disk that has only its reserve left.
     pub fn set_full(&self, is_full: bool) {
         self.is_full.store(is_full, Ordering::Relaxed);
     }

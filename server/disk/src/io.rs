@@ -192,8 +192,8 @@ impl LogRing {
         };
         let result = match submitted {
             Ok(()) => self.completion().await,
-            // The kernel may have taken the entry, so the ring keeps the buffer. The caller poisons
-            // the log.
+            // The kernel may already be using the buffer, so the ring keeps it and the caller gets
+            // an empty one. The caller stops the log after this error.
             Err(e) => return (Err(e), AlignedBuf::default()),
         };
         match (result, self.in_flight.take()) {

@@ -144,8 +144,8 @@ fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
     for at in (0..bytes).step_by(ZERO_STEP) {
         let step = usize::try_from(bytes - at).unwrap_or(ZERO_STEP).min(ZERO_STEP);
         file.write_all_at(&zeros[..step], at)?;
-        // This write-back and the final cache drop matter only if the file system has buffered the
-        // write.
+        // Normally the file uses direct IO, and this write-back and the cache drop below do
+        // nothing. They are for file systems that buffer the writes anyway.
         crate::io::write_back(file, at, step as u64)?;
     }
     file.sync_all()?;
@@ -190,7 +190,7 @@ impl LogWriter {
     ///
     /// Not cancellation-safe: if the future is dropped, the write may or may not happen. Memory
     /// that the kernel uses is never freed. Fails with `Io` or `NoSpace`. The content of the range
-    /// is then unknown: the caller must poison the log.
+    /// is then unknown: the caller must stop the log permanently.
     pub async fn write(&mut self, file: &Arc<LogFile>, offset: u64, buf: AlignedBuf) -> Written {
         if let Err(e) = file.check_write(offset, &buf) {
             return (Err(e), buf);

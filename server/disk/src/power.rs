@@ -63,7 +63,8 @@ impl UnflushedPages {
             let old = if old.is_empty() { &ZEROS[..] } else { old };
             match OpenOptions::new().write(true).open(&path) {
                 Ok(file) => file.write_all_at(old, page * PAGE)?,
-                // Removed since; the removal counts as durable.
+                // The file was deleted after the write. Deletions count as durable, so there is
+                // nothing to roll back.
                 Err(e) if e.kind() == io::ErrorKind::NotFound => {}
                 Err(e) => return Err(e),
             }

@@ -14,9 +14,10 @@ pub struct IoGuard(Arc<()>);
 #[derive(Debug, Default)]
 struct Generations {
     ticks: u32,
-    /// Shared by the operations that began since the last tick.
+    /// The guard that all operations since the last tick have cloned.
     current: IoGuard,
-    /// Earlier guards that were still in use at the last tick, with the tick that ended each.
+    /// The guards of earlier ticks that still had running operations at the last tick, oldest
+    /// first. Each is stored with the tick at which it stopped being `current`.
     earlier: VecDeque<(u32, IoGuard)>,
 }
 

@@ -25,7 +25,7 @@ pub struct OverflowStore {
     tables: &'static [Table],
     /// The batches that the disk lacks, oldest first. Writers hold this lock.
     queue: Mutex<VecDeque<Batch>>,
-    /// All rows, exactly while the queue is not empty.
+    /// An in-memory copy of all rows. It exists only while `queue` is not empty.
     memory: RwLock<Option<Arc<MemStore>>>,
 }
 
@@ -107,8 +107,8 @@ impl MetaStore for OverflowStore {
             }
         }
         queue.push_back(batch.clone());
-        // `Synced` keeps the in-memory copy from also retaining the batch in its list of deferred
-        // batches.
+        // Apply the batch to the in-memory copy. `Synced` does no IO there, and only keeps the copy
+        // from also retaining the batch in its list of deferred batches.
         self.newest().write(batch, Durability::Synced)
     }
 

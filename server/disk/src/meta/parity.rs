@@ -21,7 +21,8 @@ const FORMAT: u8 = 1;
 const SECTOR: usize = ALIGN;
 /// A large table has one parity sector for this many data sectors.
 const STRIPE_SECTORS: usize = 32;
-/// With this many stripes, any 64 KiB of consecutive bytes can be reconstructed.
+/// The minimum number of stripes. Any 64 KiB of consecutive bytes touch at most 17 sectors, which
+/// then lie in different stripes and can all be reconstructed.
 const STRIPES_MIN: usize = 17;
 /// Bytes of one read.
 const READ_BYTES: usize = 64 * SECTOR;
@@ -96,8 +97,9 @@ impl Parity {
         is_sound.then(|| Self { table_bytes, crcs, stripes: stripes.to_vec() })
     }
 
-    /// Reads the table from the device, and passes each good sector to `keep`. Returns the bad
-    /// ones. Afterwards each stripe is the XOR of what its bad sectors should hold.
+    /// Reads the table file from the device, passes each intact sector to `keep`, and returns the
+    /// bad sectors. Each intact sector is XORed out of the parity, so a stripe with one bad sector
+    /// is left holding that sector's correct content.
     fn subtract(
         &mut self,
         table: &Path,
@@ -136,7 +138,7 @@ pub(super) struct TableFiles {
     has_repaired: Cell<bool>,
 }
 
-/// The number of the table that a path or a message of RocksDB names.
+/// Extracts the number of a table file (`N.sst`) from a path or from a RocksDB error message.
 pub(super) fn table_named_in(text: &str) -> Option<u64> {
     text.rsplit_once(".sst")?.0.rsplit('/').next()?.parse().ok()
 }

@@ -69,7 +69,8 @@ const DAMAGED_BLOCK_CACHE_BYTES: usize = 256 << 20;
 /// RocksDB's block size; a block ends with the record that exceeds it. Blocks are not aligned, so
 /// reading one of 4 KiB would take two or three pages from the device.
 const BLOCK_BYTES: usize = 2 << 10;
-/// An index stores one whole key for this many blocks, and differences for the others.
+/// RocksDB's index stores a full key once per this many blocks, and only the difference from the
+/// previous key for the others, which saves memory.
 const INDEX_RESTART_BLOCKS: i32 = 16;
 /// The manifest is kept small, because a sync reads all of it whenever it has changed.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
@@ -78,13 +79,17 @@ const WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// Size limit of RocksDB's own log. It bounds the recovery time.
 const LOG_BYTES_MAX: u64 = 64 << 20;
 const DAMAGED_OPEN_FILES_MAX: i32 = 256;
-/// The watermark until the first [`RocksStore::open`] returns. No manifest has the number 0.
+/// The watermark of a store that is still being created, until its first [`RocksStore::open`]
+/// returns. It cannot be confused with a real watermark, because no manifest has the number 0.
 const CREATING: WatermarkValue = [0; 3];
-/// How long a new table may lack its parity.
+/// How often the background thread creates parity for new table files, and so how long a new file
+/// may be unprotected.
 const PARITY_INTERVAL: Duration = Duration::from_secs(1);
-/// One table is verified in this many intervals, or 18 GiB a day.
+/// The background thread verifies one table file per this many `PARITY_INTERVAL`s, which amounts to
+/// about 18 GiB a day.
 const VERIFY_INTERVALS: u64 = 300;
-/// A table is given up after this many errors for which its parity had no repair.
+/// After this many corruption errors in a table file that its parity could not repair, further
+/// errors are returned without trying to repair it.
 const FUTILE_REPAIRS_MAX: u32 = 3;
 /// Extensions of the two folders while [`RocksStore::rewrite`] runs.
 const NEW_STORE: &str = "rescue-new";
@@ -106,7 +111,7 @@ pub struct MetaCounters {
     pub memory_bytes: AtomicU64,
 }
 
-/// The kind of operation that has met damage.
+/// Whether the operation that hit corruption was a read or a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
     Read,
@@ -117,9 +122,9 @@ enum Access {
 #[derive(Debug)]
 pub struct RocksStore {
     path: PathBuf,
-    /// `None` if opening it again has failed.
+    /// The open database, or `None` if an attempt to reopen it has failed.
     db: Arc<RwLock<Option<DB>>>,
-    /// Lock order: take this before `db`.
+    /// The table files and their parity. To avoid deadlock, take this lock before that of `db`.
     tables: Arc<Mutex<TableFiles>>,
     /// The thread that keeps the parity. It ends when the sender is dropped.
     parity_thread: Option<(mpsc::SyncSender<()>, JoinHandle<()>)>,
@@ -128,11 +133,12 @@ pub struct RocksStore {
     /// The number of failed repairs of each table file. The key is `None` for errors that name no
     /// file.
     futile_repairs: Mutex<BTreeMap<Option<u64>, u32>>,
-    /// [`MetaCounters::no_space_errors`] when `db` was last opened for writing.
+    /// The value of [`MetaCounters::no_space_errors`] when `db` was last opened for writing. If the
+    /// counter is higher now, the database must be reopened before the next write.
     repaired_errors: AtomicU64,
     /// `None` if the store was opened for reading only.
     watermark: Option<Watermark>,
-    /// What the watermark holds.
+    /// The last sync point that was written to the watermark file.
     synced: Mutex<SyncPoint>,
     counters: Arc<MetaCounters>,
     faults: Faults,
@@ -164,8 +170,9 @@ impl RocksStore {
             // A crash interrupted the creation. The files may be torn and hold no data yet, so
             // start again.
             Some(CREATING) => DB::destroy(&options, path).map_err(|e| error("create", e))?,
-            // Delete stale parity files. If an older copy was restored over the store, new tables
-            // would reuse their numbers.
+            // Check the store, and delete the parity files of tables that it no longer has. If an
+            // older copy was restored over the store, new tables would reuse those numbers and be
+            // paired with the wrong parity.
             Some(synced) => {
                 tables.retain(&live_tables(&check_recovery(&options, path, synced.into())?)?);
             }
@@ -288,15 +295,15 @@ impl RocksStore {
             return Ok(false);
         }
         *futile += u32::from(!table.map_or_else(|| tables.repair_all(), |n| tables.repair(n)));
-        // Reopen for a read only if a file was repaired, here or by the parity thread. Each
-        // reopening turns the log into a new table, and a few of those start a compaction, which
-        // would fail at the damage.
+        // After a failed read, reopen the database only if a file was repaired, here or by the
+        // parity thread. Each reopening flushes RocksDB's log into a new table file, and a few of
+        // those trigger a compaction, which would hit the damage and block all writes.
         if !tables.take_repaired() && access == Access::Read {
             return Ok(true);
         }
         let mut db = self.db.write();
-        // Check first, because RocksDB would accept a damaged manifest, and would recreate a
-        // missing folder.
+        // Verify the manifest before reopening, because RocksDB would silently accept a damaged
+        // manifest, and would create an empty store if the folder is missing.
         check_manifest(&self.path, *self.synced.lock())?;
         let opened = self.open_again(&tables, &mut db);
         self.repairs.fetch_add(1, Ordering::SeqCst);
@@ -329,7 +336,8 @@ impl RocksStore {
         Err(error)
     }
 
-    /// Replaces a database that has found the disk full.
+    /// Reopens the database after a write has failed for lack of space, because RocksDB may
+    /// otherwise refuse all further writes.
     fn reopen(&self) -> Result<()> {
         let tables = self.tables.lock();
         let mut slot = self.db.write();
@@ -495,7 +503,8 @@ struct Manifest {
     folder: PathBuf,
     file: File,
     number: u64,
-    /// RocksDB starts a new manifest long before 4 GiB.
+    /// The manifest's length. `u32` is enough, because RocksDB starts a new manifest long before 4
+    /// GiB.
     bytes: u32,
 }
 
@@ -510,7 +519,8 @@ impl Manifest {
             let bytes = file.metadata()?.len().try_into().or(Err(io::ErrorKind::InvalidData))?;
             Ok(Self { folder: folder.to_owned(), file, number, bytes })
         };
-        // RocksDB may replace the manifest between our two steps.
+        // Retry once, because RocksDB may replace the manifest after we have read its name and
+        // before we open it.
         open().or_else(|_: io::Error| open()).map_err(|e| manifest_error(folder, e))
     }
 
@@ -608,8 +618,8 @@ fn disk_error(op: &'static str, e: DiskError) -> StoreError {
     StoreError::new(kind, op, Box::new(e))
 }
 
-/// Opening reads the index of every table. If one is damaged, this opens the store so that indexes
-/// are read on demand. The damage then fails only the reads of its table.
+/// Opens the database, which normally loads the index of every table file. If an index is damaged,
+/// this opens it again with indexes loaded on demand, so that only reads of the damaged table fail.
 fn open_with(
     options: &Options,
     open: impl Fn(&Options) -> Result<DB, rocksdb::Error>,
@@ -672,7 +682,8 @@ fn error(op: &'static str, e: rocksdb::Error) -> StoreError {
         _ if text.contains("No space left") || text.contains("quota exceeded") => {
             StoreErrorKind::NoSpace
         }
-        // A bad sector, or a failed checksum of the file system.
+        // A failed read of a table file means a bad sector or a checksum error in the file system.
+        // Report it as corruption, so that the file is repaired from its parity.
         ErrorKind::IOError if text.contains("While pread") && text.contains(".sst") => {
             StoreErrorKind::Corrupt
         }
@@ -696,7 +707,8 @@ fn write_batch(batch: &Batch) -> WriteBatch {
         match change {
             Change::Put(key, value) => out.put(key, value),
             Change::Delete(key) => out.delete(key),
-            // No key has more than 255 bytes of 0xff after its table number.
+            // RocksDB needs an upper bound, so for an unbounded range use 256 bytes of 0xff, which
+            // sort after every real key.
             Change::DeleteRange(from, to) => {
                 let to = to.as_deref().unwrap_or(&[0xff; 256]);
                 if from.as_slice() < to {
@@ -729,7 +741,8 @@ impl MetaStore for RocksStore {
             Bound::Unbounded => &[],
         });
         if matches!(from, Bound::Excluded(_)) {
-            // The next possible key in byte order.
+            // Appending a zero byte gives the next possible key, which turns the exclusive bound
+            // into an inclusive one.
             start.push(0);
         }
         let to = table.end(to);
