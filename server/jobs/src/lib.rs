@@ -19,15 +19,17 @@ use std::fmt::{self, Display};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A job keeps failing once it has failed this often, over at least this time. A failover or a
-/// restart of another daemon takes less.
+/// A job is reported as failing once it has failed at least `FAILURES_MIN` times over at least
+/// `FAILING_AFTER`. That is longer than a failover or the restart of another daemon takes, so those
+/// raise no warning.
 const FAILURES_MIN: u64 = 3;
 const FAILING_AFTER: Duration = Duration::from_secs(20);
-/// A success ends a series of failures only this long after the last one. Some jobs have nothing to
-/// do in most steps, and fail in all others.
+/// A success clears a series of failures only if this much time has passed since the last failure.
+/// Otherwise a job that fails whenever it has work would be hidden by its idle steps, which
+/// succeed.
 const RECOVERED_AFTER: Duration = Duration::from_secs(15);
-/// An item that has not failed again for this long is done or gone. So is the trouble of a job
-/// whose last step has succeeded.
+/// The failures of an item are forgotten after this long without another one, because the item is
+/// then finished or gone. For a job without items, this applies only if its last step succeeded.
 const ITEM_FORGOTTEN_AFTER: Duration = Duration::from_secs(40);
 /// A step that takes this long is stuck, unless it has called [`JobStep::may_take`].
 const STUCK_AFTER: Duration = Duration::from_secs(60);
@@ -42,9 +44,10 @@ pub struct Jobs(Arc<Mutex<BTreeMap<String, JobState>>>);
 struct JobState {
     steps: u64,
     errors: u64,
-    /// By the number of the step.
+    /// The steps that are running, by step number.
     running: BTreeMap<u64, RunningStep>,
-    /// By item.
+    /// The current series of failures for each item, such as "copyset 7". A job without items uses
+    /// the empty string.
     failures: BTreeMap<String, Failures>,
 }
 
@@ -62,7 +65,7 @@ struct Failures {
     last: Instant,
     count: u64,
     error: String,
-    /// Only a restart tries again.
+    /// Whether the job has given up, so that only a restart of the daemon tries it again.
     is_final: bool,
     /// A step has succeeded since the last failure.
     has_succeeded: bool,
@@ -77,7 +80,9 @@ impl Failures {
 impl JobState {
     fn forget_old_items(&mut self) {
         self.failures.retain(|item, series| {
-            // A job that runs on demand may take no further step after its first success.
+            // Keep the failures of a job without items until a step succeeds. After that they
+            // expire with time, because a job that runs on demand may never take another step to
+            // clear them.
             (item.is_empty() && !series.has_succeeded)
                 || series.is_final
                 || series.last.elapsed() < ITEM_FORGOTTEN_AFTER
@@ -85,7 +90,8 @@ impl JobState {
         });
     }
 
-    /// Names one item, however many fail.
+    /// Reports the job if it is stuck or keeps failing. The report names only one item, even if
+    /// several are affected.
     fn report(&mut self, name: &str) -> Option<FailingJob> {
         self.forget_old_items();
         let report = |item: &str, since: Instant, error| FailingJob {
@@ -103,8 +109,8 @@ impl JobState {
 }
 
 impl Jobs {
-    /// Begins a step of a job. The name is a label of metrics, so it must not come from a client.
-    /// This passes the failpoint `job-NAME`.
+    /// Begins a step of a job. The name becomes a metrics label, so it must not come from a client.
+    /// In test builds, this also triggers the failpoint `job-NAME`.
     pub fn begin(&self, name: &str) -> JobStep {
         self.begin_on(name, String::new())
     }
@@ -150,7 +156,7 @@ impl Jobs {
     }
 }
 
-/// A running step. If it is just dropped, it has neither failed nor succeeded.
+/// A running step of a job. Dropping it without a result counts as neither a failure nor a success.
 #[derive(Debug)]
 #[must_use]
 pub struct JobStep {
@@ -198,7 +204,8 @@ impl JobStep {
         self.record_failure(why, false);
     }
 
-    /// Records a failure after which only a restart tries again. It shows at once.
+    /// Records a failure after which the job will not run again until the daemon restarts. It is
+    /// reported immediately.
     pub fn give_up(self, error: &dyn Error) {
         self.record_failure(&with_causes(error), true);
     }
@@ -241,7 +248,8 @@ fn with_causes(error: &dyn Error) -> String {
     causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-/// The job that every storage daemon with TLS has. Runs until dropped.
+/// Renews the daemon's TLS certificate when it is due, until dropped. Every storage daemon with TLS
+/// runs this job.
 pub async fn renew_certificate(jobs: Jobs, network: Network) {
     while network.tls_dir().is_some() {
         let _ = jobs.begin("certificate").end(network.tend().await);

@@ -17,7 +17,8 @@ pub trait MetricSource: Debug + Send + Sync + 'static {
     /// Writes all metrics to the page. Should fail only if a [`Page`] method fails.
     fn fill(&self, page: &mut Page<'_>) -> fmt::Result;
 
-    /// The daemons to scrape, in the JSON of Prometheus's `http_sd_config`. `None` if it knows none.
+    /// The list of daemons for Prometheus to scrape, in the JSON format of `http_sd_config`. `None`
+    /// if this source provides no such list.
     fn targets(&self) -> Option<String> {
         None
     }
@@ -44,7 +45,8 @@ fn seconds(micros: u64) -> f64 {
 }
 
 impl Page<'_> {
-    /// Counters of time, one for each combination of label values. Takes microseconds.
+    /// Writes counters of elapsed time, one for each combination of label values. The values are
+    /// passed in microseconds and exported in seconds.
     pub fn seconds_by<'v, const N: usize>(
         &mut self,
         name: &str,

@@ -24,13 +24,14 @@ use tokio::task::AbortHandle;
 
 /// Maximum lifetime of a connection.
 pub const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Open connections. A further one replaces the oldest, so silent ones cannot block a scrape.
+/// The most open connections. At the limit, a new connection replaces the oldest, so that idle
+/// connections cannot block a scrape.
 const CONNECTIONS_MAX: usize = 16;
 const ADJUST_INTERVAL: Duration = Duration::from_secs(1);
 const PORT_OFFSET: u16 = 200;
 /// Maximum size of a request head, far more than a scraper needs.
 const HEAD_BYTES_MAX: usize = 16 << 10;
-/// OpenMetrics 1.0, "Protocol negotiation".
+/// The content type that OpenMetrics 1.0 specifies in "Protocol negotiation".
 const TEXT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Why the endpoint cannot be served.
@@ -93,15 +94,16 @@ impl Drop for MetricsServer {
     }
 }
 
-/// Where a server that listens at `listen` has its metrics by default: 200 ports above. `None` if
-/// there is no such port.
+/// The default metrics address of a daemon that listens at `listen`: the same IP address, with the
+/// port number plus 200. `None` if that exceeds the highest port.
 pub fn usual_address(mut listen: SocketAddr) -> Option<SocketAddr> {
     listen.set_port(listen.port().checked_add(PORT_OFFSET)?);
     Some(listen)
 }
 
-/// Serves at the address that `wanted` gives, if any, until the future is dropped. Asks at once,
-/// and then every second. A port in use is logged once, and tried again.
+/// Serves metrics at the address that `wanted` returns, or not at all while it returns `None`,
+/// until the future is dropped. `wanted` is called at once and then every second. If the port is in
+/// use, this logs the error once and keeps trying.
 pub fn keep_serving(
     metrics: Arc<dyn MetricSource>,
     wanted: impl Fn() -> Option<SocketAddr>,
@@ -150,7 +152,8 @@ async fn accept_all(listener: std::net::TcpListener, metrics: Arc<dyn MetricSour
             }
         });
         connections.push(task.abort_handle());
-        // Let it read its request before a burst of later connections can replace it.
+        // Let the new connection's task read its request now. Otherwise a burst of later
+        // connections could evict it before it has run.
         tokio::task::yield_now().await;
     }
 }
