@@ -332,9 +332,11 @@ impl Identity {
             tracing::error!(
                 quarantined,
                 used,
-                "the disk was restored from an older copy: quarantined replicas answer nobody and are rebuilt from the others. If the others \
-                 were restored too, nobody can rebuild them; then stop this chunkserver and type: {command} --accept-older-copy. Whatever \
-                 was written after the copies were made is lost then"
+                "the disk was restored from an older copy, so its replicas are quarantined until they \
+                 have been rebuilt from the others. If most hosts were restored, see the guide: \
+                 operations.md. Only if all were restored, stop this chunkserver and run: \
+                 {command} --accept-older-copy. That discards everything written after the copies \
+                 were made"
             );
         } else if self.registration.options.accept_older_copy {
             let quarantined = self.high_water_mark.accept(&grant.accepted)?;
