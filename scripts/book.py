@@ -64,9 +64,9 @@ def broken_links(book):
 
 def main():
     if len(sys.argv) != 2:
-        sys.exit("book: name one folder, or type: make book")
+        sys.exit("book: name one folder, or run: make book")
     if not shutil.which("mdbook"):
-        sys.exit("book: mdbook is missing; type: cargo install --locked mdbook")
+        sys.exit("book: mdbook is missing; run: cargo install --locked mdbook")
     # mdBook empties its destination, so that is never the caller's folder itself.
     book = Path(sys.argv[1]).resolve() / "book"
     with tempfile.TemporaryDirectory() as work:

@@ -14,7 +14,7 @@ dist=$(realpath -m "$2")
 shift 2
 parts=(deb rpm tarball wheels image chart sbom)
 for part; do
-	[[ " ${parts[*]} " = *" $part "* ]] || die "unknown part $part; type some of: ${parts[*]}"
+	[[ " ${parts[*]} " = *" $part "* ]] || die "unknown part $part; use some of: ${parts[*]}"
 done
 [ $# = 0 ] || parts=("$@")
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -31,15 +31,15 @@ repository=${REGISTRY:-localhost}/ogee
 check_build() {
 	local file said commit
 	for file in ogee libogee.so lib_ogee.so; do
-		[ -f "$built/$file" ] || die "$built/$file is missing; type: make release"
+		[ -f "$built/$file" ] || die "$built/$file is missing; run: make release"
 	done
 	[ -z "$trial" ] || return 0
 	said=$("$built/ogee" --version)
-	[[ $said != *test-hooks* ]] || die "$built/ogee was built for tests; type: make release"
+	[[ $said != *test-hooks* ]] || die "$built/ogee was built for tests; run: make release"
 	# The units, the header, the Python code and the SBOM come from these sources.
 	commit=${OGEE_COMMIT:-$(git --git-dir=.git rev-parse --short=10 HEAD 2>/dev/null || true)}
 	[[ $said = "ogee $version "*"$commit"* ]] ||
-		die "$built has $said, but these sources are $version ($commit); type: make release"
+		die "$built has $said, but these sources are $version ($commit); run: make release"
 	scripts/check-portable.sh "$built"/{ogee,libogee.so,lib_ogee.so}
 }
 

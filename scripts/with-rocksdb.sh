@@ -13,7 +13,7 @@ scripts=$(dirname "${BASH_SOURCE[0]}")
 origin=$1
 shift
 [[ $origin =~ ^(conda|source|portable)$ ]] ||
-    { echo "rocksdb: unknown origin '$origin'; type ROCKSDB=conda or ROCKSDB=source" >&2; exit 2; }
+    { echo "rocksdb: unknown origin '$origin'; use ROCKSDB=conda or ROCKSDB=source" >&2; exit 2; }
 [ -z "${ROCKSDB_LIB_DIR:-}" ] || exec "$@"
 
 # The crate's version ends with RocksDB's: 0.19.0+11.8.1.

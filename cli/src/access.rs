@@ -337,7 +337,7 @@ async fn invite(context: &Context, args: InviteArgs) -> Result<()> {
         .await
         .context(action)?;
     let text =
-        format!("type this there, once and within an hour:\n{}", how_to_join(args.role, &token));
+        format!("run this there, once and within an hour:\n{}", how_to_join(args.role, &token));
     context.out.result(&json!({"token": token, "id": id}), |_| text)
 }
 

@@ -315,7 +315,7 @@ async fn show_connections(
     for host in &new.hosts {
         let connection = client.nvme_connection(&export, host).await?;
         let secret = if connection.secret.is_some() { " secret" } else { "" };
-        lines.push(format!("type this{secret} line as root on {host}:\n  {}", connection.command));
+        lines.push(format!("run this{secret} line as root on {host}:\n  {}", connection.command));
         connect.push(connection);
     }
     lines.push(match export.hosts.len() {

@@ -100,7 +100,7 @@ function ExportPage({ id }) {
           <${Action} label="Unexport" title="Unexport ${nameOf(e)}" danger
             then=${() => location.assign("#nvme")}
             send=${({ force }) => ["DELETE", `${exportPath(id)}?force=${!!force}`]}>
-            <p>The data stays. On each host, first unmount the disk, and type:</p>
+            <p>The data stays. On each host, first unmount the disk, and run:</p>
             <p><code class="whole">nvme disconnect -n ${e.nqn}</code></p>
             <${Check} name="force" label="Take it from hosts that are still connected" />
           <//>

@@ -218,9 +218,9 @@ def results(run, loads, probes):
 def speed(run, loads):
     shown = [load for load in loads if load["name"] in README_LOADS or load is worst(loads)]
     return [
-        wrap("Ogee beside Ceph RBD {ceph}, both with three replicas: medians of {rounds} "
-             "alternating rounds of {seconds} s. All hosts share one machine with {cores} cores, "
-             "which favours the system that needs less CPU.".format(**run)),
+        wrap("The table compares Ogee with Ceph RBD {ceph}, both with three replicas. Each figure is "
+             "the median of {rounds} alternating runs of {seconds} s. All hosts share one machine "
+             "with {cores} cores, which favours the system that needs less CPU.".format(**run)),
         *summary(shown),
         *warnings(shown),
         "[BENCHMARKS.md](BENCHMARKS.md) has the method, all loads, tail latencies and costs.",

@@ -118,7 +118,7 @@ pub(crate) async fn run(context: &Context, command: PeerCommand) -> Result<()> {
             let token = made.token.unwrap_or_default().text;
             let text = format!(
                 "{name} must reach one of: {}\n\
-                 type this there within an hour, with your NAME for this cluster; keep it secret:\n\
+                 run this there within an hour, with your NAME for this cluster; keep it secret:\n\
                  ogee peer add NAME {token}",
                 made.addresses.join(", ")
             );
