@@ -178,8 +178,8 @@ impl CopysetStore {
         Ok(None)
     }
 
-    /// Like [`CopysetStore::read_pages`], under the write lock. No block can be freed meanwhile, so
-    /// the read needs no check for reused blocks.
+    /// Like [`CopysetStore::read_pages`], under the write lock. None of the blocks that it reads
+    /// can be freed meanwhile, so it needs no check for reused blocks.
     pub(crate) async fn read_pages_locked(
         self: &Arc<Self>,
         _guard: &WriteGuard<'_>,

@@ -51,7 +51,8 @@ const VMS_NAMED: usize = 5;
 struct ProtectedVm {
     owner: Owner,
     row: VmRestartRow,
-    /// The disk that the VM's state volume is linked with.
+    /// The VM's first disk, which the state volume names in its `STATE_OF_LABEL`. `None` if that
+    /// disk has been deleted or no longer belongs to the VM.
     first_disk: Option<(VolumeId, VolumeRow)>,
 }
 
