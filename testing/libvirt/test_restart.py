@@ -3,16 +3,14 @@
 import contextlib
 import itertools
 import json
-import threading
 import time
-from pathlib import Path
 
 import pytest
 
 from harness.waiting import say, wait_for
 from libvirt.hosts import AS_OPERATOR
 from libvirt.test_whole_vm import protect
-from libvirt.vms import Vm
+from libvirt.vms import Vm, qemus, watched
 
 
 @pytest.fixture(scope="session")
@@ -38,37 +36,6 @@ def protected_vm(rig, protocol="vhost-user"):
     rig.hv1.run(f"{AS_OPERATOR} vm import {vm.name}")
     protect(rig, vm.name, len(rig.hypervisors) - 1)
     return vm
-
-
-def qemus(vm):
-    """The state of each of the VM's QEMUs on any host, by pid. A suspended one has the state T."""
-    found = {}
-    for process in Path("/proc").glob("[0-9]*"):
-        with contextlib.suppress(OSError):
-            if f"-uuid\0{vm.uuid}\0".encode() in (process / "cmdline").read_bytes():
-                found[process.name] = (process / "stat").read_text().rpartition(") ")[2][0]
-    return found
-
-
-@contextlib.contextmanager
-def watched(vm):
-    """Fails if the VM ever has two QEMUs that are not suspended. Yields all states that were seen."""
-    seen, is_over = [], threading.Event()
-
-    def watch():
-        while not is_over.wait(0.25):
-            if [now := qemus(vm)] != seen[-1:]:
-                seen.append(now)
-
-    thread = threading.Thread(target=watch)
-    thread.start()
-    try:
-        yield seen
-    finally:
-        is_over.set()
-        thread.join()
-    twice = [now for now in seen if sum(state not in "TZ" for state in now.values()) > 1]
-    assert not twice, f"{vm.name} has run twice: {twice}"
 
 
 def is_restarted(vm):

@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import math
 import re
+import threading
 import time
 import uuid
 from collections import namedtuple
@@ -43,6 +44,37 @@ def new_volume(rig, assign="group:rig", name=None):
     name = name or new_name("disk")
     rig.storage.run(f"ogee volume create {name} --size 32M; ogee volume assign {name} {assign}")
     return name
+
+
+def qemus(vm):
+    """The state of each of the VM's QEMUs on any host, by pid. A suspended one has the state T."""
+    found = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if f"-uuid\0{vm.uuid}\0".encode() in (process / "cmdline").read_bytes():
+                found[process.name] = (process / "stat").read_text().rpartition(") ")[2][0]
+    return found
+
+
+@contextlib.contextmanager
+def watched(vm):
+    """Fails if the VM ever has two QEMUs that are not suspended. Yields all states that were seen."""
+    seen, is_over = [], threading.Event()
+
+    def watch():
+        while not is_over.wait(0.25):
+            if [now := qemus(vm)] != seen[-1:]:
+                seen.append(now)
+
+    thread = threading.Thread(target=watch)
+    thread.start()
+    try:
+        yield seen
+    finally:
+        is_over.set()
+        thread.join()
+    twice = [now for now in seen if sum(state not in "TZ" for state in now.values()) > 1]
+    assert not twice, f"{vm.name} has run twice: {twice}"
 
 
 class Console:
