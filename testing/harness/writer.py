@@ -139,10 +139,13 @@ class Volume(Model):
         with self.lock:
             self.history = None
 
+    def new_data(self, length):
+        return self.rng.randbytes(length)
+
     def request(self, kind, at, length):
         """Does a "read", "write" or "zero", and returns its seconds. Does nothing while offline."""
         offset = offset_of(at, self.window)
-        data = self.rng.randbytes(length) if kind == "write" else bytes(length)
+        data = self.new_data(length) if kind == "write" else bytes(length)
         with self.lock:
             if not self.nbd:
                 return 0

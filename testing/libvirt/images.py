@@ -19,7 +19,7 @@ HERE = Path(__file__).resolve().parent
 CACHE = Path(os.environ.get("OGEE_LIBVIRT_CACHE", Path.home() / ".cache/ogee-libvirt"))
 HOST_PACKAGES = """systemd-sysv dbus iproute2 procps libvirt-daemon-system libvirt-clients virtinst
     qemu-system-x86 qemu-utils seabios ovmf openssh-server busybox-static xorriso
-    swtpm swtpm-tools tpm2-tools qemu-guest-agent qemu-block-extra"""
+    swtpm swtpm-tools tpm2-tools qemu-guest-agent qemu-block-extra fdisk"""
 CLOUD_PACKAGES = """systemd-sysv udev kmod cloud-init e2fsprogs fdisk
     busybox-static grub-pc-bin grub-efi-amd64-bin mtools dosfstools"""
 

@@ -6,6 +6,7 @@ import time
 
 from harness import MIB, Failure
 from soak import record
+from soak.fleet import COMPRESSED_POOL
 
 # The guide promises that status is not OK after 15 s. No single fault may cost nearly a minute.
 WAIT_SHOWN_SECONDS, WAIT_SECONDS_MAX = 15, 60
@@ -82,6 +83,8 @@ class StatusWatch:
         failed = [it for it in fleet.admin("task ls") if it["state"] == "failed"]
         assert not failed, f"a task has failed: {failed[0]}"
         check_journals(fleet)
+        # A new drive takes over the unit of a dead one.
+        fleet.dead_units.clear()
 
 
 def forgive_disks(fleet):
@@ -103,6 +106,14 @@ def scrub(fleet):
     for shell in fleet.admin, fleet.west:
         for it in shell("disk scrub start --wait"):
             assert not it["bad_pages"], f"the last scrub has found bad pages: {it}"
+
+
+def check_compression(fleet):
+    """Without this, a run would pass although no fault had met a compressed page."""
+    for disk in fleet.disks:
+        logical, stored = record.data_bytes(disk)
+        if disk.pool == COMPRESSED_POOL:
+            assert stored < logical, f"{disk} has compressed none of its {logical} bytes"
 
 
 def delete_everything(fleet):

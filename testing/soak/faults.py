@@ -12,13 +12,16 @@ import time
 from collections import namedtuple
 
 from harness.faults import dropped
-from soak.fleet import CONFLICT, POOLS, Shell
+from soak.drives import LAYOUTS
+from soak.fleet import CONFLICT, POOLS, UNAVAILABLE
 
 REBUILD_SECONDS = 900
 # Well below the 64 at which Ogee gives a disk up.
 BAD_SECTORS = 24
+# The exit code of timeout(1).
+INTERRUPTED = 124
 
-# `name` is how status names it. `part` is a Disk or a Host.
+# `name` is how status names it. `part` is a Disk, a Drive or a Host.
 Victim = namedtuple("Victim", "name part claims")
 # It lasts as long as `with lasting(fleet, part, rng)`. Status must show one of `problems`.
 Fault = namedtuple("Fault", "name lasting victims problems")
@@ -56,8 +59,13 @@ def restartable_disks(fleet):
     return [it for it in disks(fleet) if it.part.host is not fleet.nodes[0]]
 
 
-def replaceable_disks(fleet):
-    return [it._replace(claims=it.claims | {"spare drive"}) for it in restartable_disks(fleet)]
+def drives(fleet):
+    return [Victim(str(drive), drive, {drive.pool}) for drive in fleet.drives]
+
+
+def replaceable_drives(fleet):
+    return [it._replace(claims=it.claims | {"spare drive"}) for it in drives(fleet)
+            if it.part.host is not fleet.nodes[0]]
 
 
 def mds_nodes(fleet):
@@ -145,11 +153,11 @@ def killed_host_daemon(_fleet, host, _rng):
 
 # Disks
 
-@fault(disks, "disk-hung")
-def hung_disk(_fleet, disk, _rng):
-    disk.drive.send_signal(signal.SIGSTOP)
+@fault(drives, "disk-hung")
+def hung_drive(_fleet, drive, _rng):
+    drive.process.send_signal(signal.SIGSTOP)
     yield
-    disk.drive.send_signal(signal.SIGCONT)
+    drive.process.send_signal(signal.SIGCONT)
 
 
 def corrupted(fleet, disk, rng, unreadable):
@@ -168,14 +176,14 @@ def corrupted(fleet, disk, rng, unreadable):
     fleet.within(REBUILD_SECONDS, f"the scrub of {disk}", finished_scrub)
     fleet.within(60, f"the list to show bad pages on {disk}",
                  lambda: fleet.listed(disk)["bad_pages"])
-    disk.set_unreadable([])
+    disk.drive.set_unreadable([])
 
 
 @fault(disks)
 def bad_sectors(fleet, disk, rng):
-    before = disk.drive.said()
+    before = disk.drive.process.said()
     yield from corrupted(fleet, disk, rng, unreadable=True)
-    assert disk.drive.said() != before, f"nobody has read a bad sector of {disk}"
+    assert disk.drive.process.said() != before, f"nobody has read a bad sector of {disk}"
 
 
 @fault(disks)
@@ -183,34 +191,45 @@ def corrupt_sectors(fleet, disk, rng):
     yield from corrupted(fleet, disk, rng, unreadable=False)
 
 
-def replace(fleet, disk, rng):
-    """As docs/guide/disks.md says. The new chunkserver crashes once while it is filled."""
-    new = fleet.new_disk(disk.host, disk.pool)
-    fleet.add_disk(new)
-    fleet.admin(f"disk drain {disk.id}")
-    time.sleep(rng.uniform(0, 20))
-    kill(new.host, new.unit)
-    fleet.within(REBUILD_SECONDS, f"all replicas to leave {disk} for {new}",
-                 lambda: not fleet.listed(disk)["copysets"])
-    fleet.disks.remove(disk)
-    # Both refuse for a while: until guests can spare it, and until it has been silent.
-    for shell, line in [(Shell(fleet, disk.host), f"setup --remove-disk /srv/{disk.name}"),
-                        (fleet.admin, f"disk rm --forget {disk.id}")]:
-        fleet.within(300, f"`ogee {line}` to agree", lambda: shell(line, may_end=[CONFLICT]))
-    disk.pull()
+def replace(fleet, old, rng):
+    """As docs/guide/replace-a-drive.md says, but the command is interrupted and repeated.
+
+    The new drive has a random layout, and one of its chunkservers crashes while it is filled.
+    """
+    host = old.host
+    new = fleet.new_drive(host, old.pool, rng.choice(list(LAYOUTS)))
+    line = f"ogee disk replace {rng.choice(old.disks).id} {new.prepare()}"
+
+    def is_replaced(seconds):
+        done = host.attempt(f"timeout {seconds * fleet.slowness} {line}")
+        assert done.returncode in (0, INTERRUPTED, UNAVAILABLE), f"{line}: {done.stderr}"
+        return done.returncode == 0
+
+    def has_joined():
+        is_replaced(rng.randint(5, 30))
+        return fleet.has_joined(new)
+
+    fleet.within(300, f"{new} to join", has_joined)
+    kill(host, rng.choice(new.disks).unit)
+    fleet.within(REBUILD_SECONDS, f"`{line}` to end", lambda: is_replaced(60))
+    fleet.drives.remove(old)
+    listed = {it["id"] for it in fleet.admin("disk ls")}
+    assert not listed & {disk.id for disk in old.disks}, f"{old} is still listed after: {line}"
+    assert not old.mount_points(), f"{old} is still mounted after: {line}"
+    old.pull()
 
 
-@fault(replaceable_disks, "disk-failed")
-def dead_disk(fleet, disk, rng):
-    fleet.dead_units.add(f"{disk.unit}.service")
-    disk.drive.kill()
+@fault(replaceable_drives, "disk-failed")
+def dead_drive(fleet, drive, rng):
+    fleet.dead_units |= {f"{disk.unit}.service" for disk in drive.disks}
+    drive.process.kill()
     yield
-    replace(fleet, disk, rng)
+    replace(fleet, drive, rng)
 
 
-@fault(replaceable_disks)
-def drained_disk(fleet, disk, rng):
-    yield replace(fleet, disk, rng)
+@fault(replaceable_drives)
+def worn_drive(fleet, drive, rng):
+    yield replace(fleet, drive, rng)
 
 
 # Hosts and links
@@ -256,6 +275,28 @@ def hypervisor_misses_a_node(fleet, host, rng):
 @fault(lambda fleet: [Victim(it.name, it, {"hypervisor"}) for it in fleet.hypervisors])
 def cut_nvme_path(_fleet, host, _rng):
     with dropped(host, "tcp dport 4420"):
+        yield
+
+
+def second_hypervisor(fleet):
+    """A VM needs a host to which it can fail over, and that host needs all its links."""
+    victims = [Victim("hv2", fleet.hv2, {"hypervisor", "links"})]
+    return victims if fleet.guests else []
+
+
+@fault(second_hypervisor)
+def crashed_hypervisor(fleet, host, _rng):
+    with fleet.guests.failing_over(host) as wait_for_restarts:
+        host.power_off()
+        wait_for_restarts()
+        yield
+        host.make_ready()
+
+
+@fault(second_hypervisor)
+def isolated_hypervisor(fleet, host, _rng):
+    with fleet.guests.failing_over(host) as wait_for_restarts, dropped(host, ""):
+        wait_for_restarts()
         yield
 
 

@@ -4,7 +4,6 @@ The caller runs in namespaces of its own, in an empty folder. `share` is /share 
 """
 
 import contextlib
-import itertools
 import json
 import math
 import re
@@ -14,20 +13,19 @@ import time
 from pathlib import Path
 
 from harness import MIB, TIMEOUT_SECONDS, Failure
-from harness.cluster import DISK_PORT
 from harness.commands import run
 from harness.containers import Container
 from harness.debian import overlay
 from harness.waiting import wait_for
 from libvirt import hosts, images
-from soak.drives import Disk
+from soak.drives import LAYOUTS, Disk, Drive
 
-NUMBERS = {**hosts.NUMBERS, "node2": 2, "node3": 3, "west": 31}
-# The file system of each pool's disk on each host. A pool has a replica on each of its disks.
-POOLS = {"default": {"node1": "ext4", "node2": "xfs", "node3": "ext4"},
+NUMBERS = {"node1": 1, "node2": 2, "node3": 3, "hv1": 11, "hv2": 12, "west": 31}
+# The first layout of each pool's drive on each host. A pool has a replica on each of its drives.
+POOLS = {"default": {"node1": "ext4", "node2": "xfs", "node3": "divided"},
          "pair": {"node2": "ext4", "node3": "xfs"}}
 TENANTS = ["acme", "bolt"]
-DISK_MIB = 2048
+COMPRESSED_POOL = "default"
 # With the default, a disk of this size would refuse restores and moves from 80 % on.
 RESERVE_BYTES = 16 * MIB
 LAN_RATE, WAN_RATE = "500mbit", "50mbit"
@@ -36,6 +34,20 @@ REPO_CONFIG = "--repo-config /etc/ogee/snapclone.toml"
 NOT_FOUND, CONFLICT, UNAVAILABLE, DENIED = 3, 4, 5, 10
 # Why `mirror promote` refuses with code 4 while the other site is away.
 SILENT_PEER = "may lack writes, and"
+
+FILES = hosts.FILES | {
+    "etc/ogee/host.conf": [f"OGEE_HOST_OPTIONS={REPO_CONFIG}"],
+    "etc/ogee/snapclone.toml": ["[[repository]]", 'name = "main"', 'url = "file:///share/backup"'],
+    # `ogee disk replace` starts a chunkserver before the test could edit its file.
+    "etc/systemd/system/ogee-chunkserver@.service.d/reserve.conf": [
+        "[Service]",
+        "ExecStartPre=+sh -c 'cd /etc/ogee/chunkserver; grep -q ^reserve_bytes %i.toml || "
+        f'sed -i "1i reserve_bytes = {RESERVE_BYTES}" %i.toml\''],
+    # In a container, systemd neither creates device nodes nor mounts the devices in fstab.
+    "etc/systemd/system/drives.service": [
+        "[Unit]", "DefaultDependencies=no", "Before=local-fs.target",
+        "[Service]", "Type=oneshot", "ExecStart=sh -ec 'cp -a /etc/drives/. /dev; mount -a'"],
+}
 
 
 def install(package):
@@ -48,12 +60,10 @@ def install(package):
         chroot . systemctl mask getty.target ldconfig systemd-hwdb-update \
             apt-daily.timer apt-daily-upgrade.timer
         chroot . systemctl disable libvirtd libvirt-guests ssh
+        mkdir -p etc/drives etc/systemd/system/local-fs.target.wants
+        ln -s ../drives.service etc/systemd/system/local-fs.target.wants
         rm ogee.deb usr/bin/qemu-system-i386""")
-    files = hosts.FILES | {
-        "etc/ogee/host.conf": [f"OGEE_HOST_OPTIONS={REPO_CONFIG}"],
-        "etc/ogee/snapclone.toml": ["[[repository]]", 'name = "main"',
-                                    'url = "file:///share/backup"']}
-    for name, lines in files.items():
+    for name, lines in FILES.items():
         (root / name).parent.mkdir(exist_ok=True)
         (root / name).write_text("\n".join(lines) + "\n")
     run(f"umount {root}")
@@ -61,12 +71,10 @@ def install(package):
 
 
 class Host(hosts.Host):
-    """What is mounted in `srv` appears in its /srv, also while it runs."""
+    """A container into which drives can be plugged while it runs."""
 
     def __init__(self, name, layers):
-        self.srv = srv = Path(f"{name}.srv").absolute()
-        run(f"mkdir {srv}; mount --bind --make-shared {srv} {srv}")
-        options = ["--capability=all", "--resolv-conf=off", f"--bind={srv}:/srv",
+        options = [*hosts.NSPAWN_OPTIONS, "--bind=/dev:/dev/machine:norbind",
                    f"--bind={Path.cwd()}/share:/share"]
         if not name.startswith("node"):
             options.append(f"--bind={Path.cwd()}/keys:/etc/ogee/keys")
@@ -80,6 +88,19 @@ class Host(hosts.Host):
         limit = f"root tbf rate {rate} burst 256k latency 50ms"
         run(f"tc qdisc add dev vb-{self.name} {limit}")
         self.run(f"tc qdisc add dev host0 {limit}")
+
+    def plug_in(self, device):
+        """The nodes are links, because a partition gets its device number only when it is made."""
+        for name in self.nodes_of(device):
+            self.run(f"ln -s machine/{name} /dev; ln -s machine/{name} /etc/drives")
+
+    def unplug(self, device):
+        for name in self.nodes_of(device):
+            self.run(f"rm /dev/{name} /etc/drives/{name}")
+
+    @staticmethod
+    def nodes_of(device):
+        return [Path(device).name + partition for partition in ("", "p1", "p2")]
 
     def pid_of(self, unit):
         return int(self.run(f"systemctl show --value -p MainPID {unit}"))
@@ -138,21 +159,26 @@ class Shell:
 
 
 class Fleet:
-    """Two sites. `admin` and `west` are the shells of their admins. `disks` are those of east."""
+    """Two sites. `admin` and `west` are the shells of their admins. `drives` are those of east."""
 
     def __init__(self, slowness, command_failed):
         self.command_failed = command_failed
-        self.slowness, self.hosts, self.disks, self.vms = slowness, [], [], []
-        self.disk_numbers, self.repeated_commands = itertools.count(1), 0
+        self.slowness, self.hosts, self.drives, self.vms = slowness, [], [], []
+        # `guests` is the Vms of guests.py, if the run has VMs.
+        self.guests, self.repeated_commands = None, 0
         self.calm_since, self.dead_units = 0, set()
         # Held to restart a daemon that is sampled.
         self.changing, self.upgrades = threading.Lock(), 0
+
+    @property
+    def disks(self):
+        return [disk for drive in self.drives for disk in drive.disks]
 
     def start(self, package):
         hosts.prepare_machine()
         run("mkdir share keys")
         layers = install(package)
-        for name in sorted(NUMBERS, key=NUMBERS.get):
+        for name in NUMBERS:
             self.hosts.append(Host(name, layers))
         *self.nodes, self.hv1, self.hv2, west = self.hosts
         self.hypervisors = [self.hv1, self.hv2]
@@ -165,18 +191,25 @@ class Fleet:
         first, token = self.nodes[0], ""
         self.admin = Shell(self, first)
         for node in self.nodes:
-            disk = self.new_disk(node, "default")
-            token = f"--token {self.add_disk(disk, f'{node.ip} {token}')['token']}"
-            node.run("ogee setup --start")
+            drive = self.new_drive(node, "default")
+            report = node.ogee(f"setup {node.ip} {token} --disk {drive.prepare()} --start")
+            token = f"--token {report['token']}"
+            self.wait_to_join(drive)
             if node.name in POOLS["pair"]:
-                self.add_disk(self.new_disk(node, "pair"))
+                drive = self.new_drive(node, "pair")
+                node.ogee(f"disk add {drive.prepare()} --pool pair")
+                self.wait_to_join(drive)
         first.wait_until("ogee admin mds ls | grep '1 more may fail'")
         for pool, disks in POOLS.items():
             self.admin(f"pool create {pool} --replicas {len(disks)} --copysets 8")
+        self.admin(f"pool set {COMPRESSED_POOL} --compression zstd --compress-after 2m")
         self.admin("cluster metrics on")
         for host in self.hypervisors:
             token = self.admin(f"access invite host {host.name} --all-volumes")["token"]
-            host.run(f"ogee access join {token}; ogee setup --nvme-gateway {host.ip} --start")
+            # The guests' kernels are in the shared folder.
+            host.run(f"""ogee access join {token}
+                echo OGEE_VM_SHARED_FOLDERS=/share >>/etc/ogee/client.conf
+                ogee setup --nvme-gateway {host.ip} --start""")
         self.admin = self.member("admin", "ann")
         self.admin.task("backup init", "init")
         self.admin("key create fleet")
@@ -186,9 +219,10 @@ class Fleet:
 
     def set_up_west(self, host):
         self.west = west = Shell(self, host)
-        self.west_disk = Disk(host, "disk0", "default", "ext4", DISK_MIB)
-        self.west_disk.port = DISK_PORT
-        west(f"setup {host.ip} --disk /srv/disk0 --start")
+        drive = Drive(host, "default", "ext4")
+        west(f"setup {host.ip} --disk {drive.prepare()} --start")
+        [listed] = wait_for("the disk of west", lambda: west("disk ls"))
+        self.west_disk = Disk(drive, listed)
         west("pool create default --replicas 1 --copysets 2")
         west("cluster metrics on")
         host.run("systemctl enable --now ogee-host")
@@ -203,22 +237,24 @@ class Fleet:
         self.hv1.run(f"ogee access join {token} --out /root/{name}")
         return Shell(self, self.hv1, f"--tls-dir /root/{name} {REPO_CONFIG}")
 
-    def new_disk(self, node, pool):
-        return Disk(node, f"disk{next(self.disk_numbers)}", pool, POOLS[pool][node.name], DISK_MIB)
+    def new_drive(self, node, pool, layout=None):
+        self.drives.append(Drive(node, pool, layout or POOLS[pool][node.name]))
+        return self.drives[-1]
 
-    def add_disk(self, disk, first_setup=""):
-        """Without --start: the file needs a line first, and a fault may hold other units down."""
-        host, shell = disk.host, Shell(self, disk.host)
-        report = shell(f"setup {first_setup} --disk /srv/{disk.name} --pool {disk.pool}")
-        host.run(f"""cd /etc/ogee/chunkserver
-            sed -i '1i reserve_bytes = {RESERVE_BYTES}' {disk.name}.toml
-            systemctl enable --now {'ogee-mds' if first_setup else ''} {disk.unit}""")
-        [listed] = wait_for(f"{disk} to join", lambda: [
-            it for it in self.admin("disk ls")
-            if it["data_dir"] == f"/srv/{disk.name}/ogee"])
-        disk.id, disk.port = listed["id"], int(listed["addr"].split(":")[1])
-        self.disks.append(disk)
-        return report
+    def has_joined(self, drive):
+        """Whether all chunkservers of a new drive are listed. If so, it sets `drive.disks`."""
+        if not drive.disks:
+            folders = [f"{at}/ogee" for at in drive.mount_points()]
+            # A dead drive's chunkserver may still be listed with the same folder.
+            known = {disk.id for disk in self.disks}
+            new = [Disk(drive, it) for it in self.admin("disk ls") if it["id"] not in known
+                   and it["host"] == drive.host.name and it["data_dir"] in folders]
+            if len(new) == LAYOUTS[drive.layout].chunkservers:
+                drive.disks = new
+        return bool(drive.disks)
+
+    def wait_to_join(self, drive):
+        wait_for(f"{drive} to join", lambda: self.has_joined(drive))
 
     def listed(self, disk):
         return next(it for it in self.admin("disk ls") if it["id"] == disk.id)
@@ -246,6 +282,6 @@ class Fleet:
     def stop(self, logs):
         """Turns all hosts off, and copies their journals and the guests' consoles."""
         # A process that waits for a hung drive could not even be killed.
-        for disk in self.disks:
-            disk.drive.send_signal(signal.SIGCONT)
+        for drive in self.drives:
+            drive.process.send_signal(signal.SIGCONT)
         hosts.Rig.stop(self, logs)

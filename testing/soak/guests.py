@@ -3,7 +3,10 @@
 They check their own data. Their volumes are encrypted, backed up and mirrored.
 """
 
+import contextlib
+import threading
 import time
+from collections import Counter
 from pathlib import Path
 
 from harness import linux
@@ -14,6 +17,8 @@ from nvme.writer import Writer
 from soak.users import PROTECTED, start_move
 
 OPTIONS = f"--encrypt fleet {PROTECTED}"
+# The guide promises the takeover time of 60 s plus 30 s. Another fault may hit the MDS meanwhile.
+RESTART_SECONDS = 150
 
 
 def download(_config):
@@ -25,33 +30,89 @@ def download(_config):
 
 
 class Vms:
-    """One has its disk over vhost-user, and one over NBD."""
+    """One has its disk over vhost-user, and one over NBD. Ogee restarts both if their host fails."""
 
     def __init__(self, fleet, rng):
-        self.fleet, self.rng, self.migrations, self.failed_migrations = fleet, rng, 0, 0
+        self.fleet, self.rng, self.counts = fleet, rng, Counter()
+        # A fault and this machine's own thread both move the VMs and read their consoles.
+        self.lock, self.failed_host = threading.RLock(), None
         images.verifying_guest(Path("share").absolute())
         for host in fleet.hypervisors:
             host.make_ready()
-        for protocol, host in zip(vms.PROTOCOLS, fleet.hypervisors):
+        for protocol in vms.PROTOCOLS:
             fleet.admin(f"volume create vm-{protocol} --size 32M {OPTIONS}")
-            vms.Vm(fleet, protocol, f"vm-{protocol}").define().start(host)
+            vm = vms.Vm(fleet, protocol, f"vm-{protocol}").define([fleet.hv1]).start(fleet.hv1)
+            fleet.admin(f"vm import {vm.name}")
+            self.protect(vm)
+        self.try_migration(fleet.vms[0])
+
+    def protect(self, vm):
+        """Turning the restart on again also resets the count of at most three in an hour."""
+        def has_second_host():
+            [restart] = [it["restart"] for it in self.fleet.admin("vm ls") if it["name"] == vm.name]
+            return restart["hosts"] and not restart["trouble"]
+
+        self.fleet.admin(f"vm set {vm.name} --restart on")
+        self.fleet.within(120, f"a second host that can run {vm.name}", has_second_host)
 
     def check(self):
-        for vm in self.fleet.vms:
-            vm.check()
+        with self.lock:
+            for vm in self.fleet.vms:
+                vm.check()
+
+    def try_migration(self, vm):
+        """During a fault a migration may fail. The guest must then continue where it was."""
+        began = time.monotonic()
+        done = vm.host.attempt(vm.migration(vm.elsewhere, "--persistent"))
+        if done.returncode == 0:
+            vm.host = vm.elsewhere
+            self.counts["migrations"] += 1
+        else:
+            assert self.fleet.was_disturbed_since(began), f"migrate {vm.name}: {done.stderr}"
+            self.counts["migrations that failed during faults"] += 1
+        vm.check()
 
     def migrate(self):
-        """During a fault a migration may fail. The guest must then continue where it was."""
-        for vm in self.fleet.vms:
-            began = time.monotonic()
-            done = vm.host.attempt(vm.migration(vm.elsewhere))
-            if done.returncode == 0:
-                vm.host = vm.elsewhere
-                self.migrations += 1
-            else:
-                assert self.fleet.was_disturbed_since(began), f"migrate {vm.name}: {done.stderr}"
-                self.failed_migrations += 1
-            vm.check()
+        with self.lock:
+            for vm in [] if self.failed_host else self.fleet.vms:
+                self.try_migration(vm)
+
+    @contextlib.contextmanager
+    def failing_over(self, host):
+        """The block makes `host` fail and return, while at least one VM runs there.
+
+        Yields a function that waits until those VMs run on the other host. Their new guests must
+        find the last acknowledged write, and no VM may ever have two QEMUs that are running.
+        """
+        def has_a_vm():
+            if all(vm.host is not host for vm in self.fleet.vms):
+                self.try_migration(self.rng.choice(self.fleet.vms))
+            return [vm for vm in self.fleet.vms if vm.host is host]
+
+        def wait_for_restarts():
+            other = self.fleet.other(host)
+            for vm in victims:
+                self.fleet.within(RESTART_SECONDS, f"the restart of {vm.name}",
+                                  lambda: vm.name in other.active_domains())
+                with self.lock:
+                    vm.read_consoles()
+                    vm.booted_on(other)
+                self.counts["automatic restarts"] += 1
+
+        with contextlib.ExitStack() as watchers:
+            with self.lock:
+                victims = self.fleet.within(180, f"a VM to move to {host.name}", has_a_vm)
+                self.failed_host = host
+                for vm in victims:
+                    watchers.enter_context(vms.watched(vm))
+                    vm.has_stopped()
+                    vm.fenced.add(vm.boot)
+            yield wait_for_restarts
+            for vm in victims:
+                self.fleet.within(120, f"the old guest of {vm.name} to be destroyed",
+                                  lambda: len(vms.qemus(vm)) == 1)
+                self.protect(vm)
+        self.failed_host = None
 
     def move_vm_disk(self):
         start_move(self.fleet.admin, self.rng.choice(self.fleet.vms).volume)
@@ -62,8 +123,10 @@ class Vms:
         for vm in self.fleet.vms:
             host = vm.elsewhere
             vm.destroy()
-            vm.start(host).destroy()
-        return f"{self.migrations} migrations; {self.failed_migrations} more failed during faults"
+            host.run(f"ogee vm start {vm.name}")
+            vm.booted_on(host).destroy()
+            self.fleet.admin(f"vm set {vm.name} --restart off")
+        return ", ".join(f"{count} {what}" for what, count in self.counts.items())
 
     STEPS = [migrate, move_vm_disk]
 

@@ -10,7 +10,7 @@ import shutil
 import statistics
 import sys
 import time
-from collections import defaultdict, namedtuple
+from collections import Counter, defaultdict, namedtuple
 from contextlib import closing
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -53,6 +53,13 @@ def block_pool(disk):
     page = metrics(disk.host, disk.port)
     found = dict(re.findall(r"^ogee_store_(\w+)_block_bytes (\d+)", page, re.MULTILINE))
     return BlockPool(int(found["used"]), sum(int(found[it]) for it in ("used", "released", "free")))
+
+
+def data_bytes(disk):
+    """The size of a chunkserver's pages before and after compression."""
+    page = metrics(disk.host, disk.port)
+    return [int(re.search(rf"(?m)^ogee_store_data_{kind}_bytes (\d+)", page)[1])
+            for kind in ("logical", "stored")]
 
 
 def folder_mib(folder):
@@ -130,17 +137,17 @@ class Recorder:
 
     def space(self):
         """It needs all disks, so it is sampled between the faults."""
-        fleet, data = self.fleet, defaultdict(list)
+        fleet, data = self.fleet, defaultdict(Counter)
         for disk in fleet.disks:
             pool, usage = block_pool(disk), shutil.disk_usage(disk.path)
             name = f"{disk.host.name} {disk.pool}"
-            data[disk.pool].append(pool.data)
+            data[disk.pool][disk.drive] += pool.data
             yield FILL, name, 100 - 100 * (usage.free + pool.size - pool.data) / usage.total
             # The other disks are replaced at random, and a new disk's log grows again.
             if disk.host is fleet.nodes[0]:
                 yield FILES, name, (usage.used - pool.size) / MIB
         # Volumes move between the pools, so only the sum is steady.
-        yield DATA, "east", sum(map(max, data.values())) / MIB
+        yield DATA, "east", sum(max(drives.values()) for drives in data.values()) / MIB
         yield DATA, "west", block_pool(fleet.west_disk).data / MIB
         yield FILES, "mds", folder_mib(fleet.nodes[0].path("/var/lib/ogee/mds"))
         yield FILES, "backups", folder_mib("share/backup")

@@ -120,6 +120,7 @@ class Soak:
             if self.has(name):
                 self.begin(f"boot {name}")
                 self.machines[name] = kind(fleet, self.rng(name))
+        fleet.guests = self.machines.get("vms")
         if self.has("tenants"):
             self.tenants = [users.Tenant(fleet, name, self.rng(name)) for name in TENANTS]
         users.protect(fleet)
@@ -189,7 +190,7 @@ class Soak:
     def run_episodes(self):
         """The upgrade comes early, because growth is judged from the second quarter on."""
         rng, kinds = self.rng("faults"), [it for it in faults.ALL if self.has(it.name)]
-        kinds = kinds if self.has("faults") else []
+        kinds = [it for it in kinds if self.has("faults") and it.victims(self.fleet)]
         deck, began = rng.sample(kinds, len(kinds)), time.monotonic()
         seconds, upgrades = 0 if self.args.once else 60 * self.args.minutes, self.has("upgrade")
         while not self.ended.is_set():
@@ -242,6 +243,7 @@ class Soak:
         self.begin("check all data")
         for machine in self.machines.values():
             say(machine.finish())
+        checks.check_compression(self.fleet)
         for tenant in self.tenants:
             tenant.audit()
             tenant.read_secondary()

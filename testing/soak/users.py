@@ -27,7 +27,7 @@ def filling_volume(fleet, pool, percent):
         room = listed["free_bytes"] - listed["capacity_bytes"] * (100 - percent) / 100
         return room / MIB - max(0, LOG_MIB - folder_mib(disk.path / "ogee/wal"))
 
-    room = min(room_mib(disk) for disk in fleet.disks if disk.pool == pool)
+    room = min(sum(map(room_mib, drive.disks)) for drive in fleet.drives if drive.pool == pool)
     size = max(1, int(room * MIB / CHUNK)) * CHUNK
     fleet.admin(f"volume create aged-{pool} --size {size}B --pool {pool}")
     return Volume(fleet, f"aged-{pool}", bytes(size), window=CHUNK)

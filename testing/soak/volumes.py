@@ -13,6 +13,8 @@ from harness.writer import CHUNK
 from soak.fleet import NOT_FOUND, Shell
 
 WINDOW = 2 * MIB
+# Leaves four random bits in each byte, so that a page compresses to about half its size.
+HALF_RANDOM = bytes(byte % 16 for byte in range(256))
 numbers = itertools.count(1)
 
 
@@ -42,6 +44,11 @@ class Volume(writer.Volume):
         self.fleet, self.snapshots = fleet, {}
         self.rng.seed(name)
         self.attach()
+
+    def new_data(self, length):
+        """Only one write in three is compressible, so that a compressed pool stays well filled."""
+        data = super().new_data(length)
+        return data.translate(HALF_RANDOM) if self.rng.randrange(3) == 0 else data
 
     def attach(self, host=None):
         self.shell = Shell(self.fleet, host or self.fleet.hv1)
