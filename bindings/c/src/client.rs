@@ -14,15 +14,20 @@ use ogee_snapclone::service::chain;
 use std::ffi::{CString, c_char, c_int, c_void};
 use std::time::Duration;
 
-/// A creation succeeds if exactly that volume or snapshot exists already.
+/// If a matching volume or snapshot already exists, return it instead of failing with -EEXIST.
+/// ogee_create, ogee_clone and ogee_snapshot say what matches.
 pub const OGEE_EXIST_OK: u32 = 1;
-/// Take the volume from its writer. A guest that runs there loses its disk.
+/// Take the volume even from a client that has it open for writing. That client's writes then fail
+/// with -ESTALE, and a guest that uses the volume loses its disk.
 pub const OGEE_FORCE: u32 = 2;
-/// Bypass the trash.
+/// Delete permanently instead of moving to the trash. For ogee_rekey, discard the former wrapped
+/// keys.
 pub const OGEE_PERMANENTLY: u32 = 4;
-/// Delete a volume's snapshots too.
+/// After deleting a volume, also delete its snapshots, one by one. If that is interrupted, repeat
+/// the call with the volume's id to delete the remaining snapshots.
 pub const OGEE_WITH_SNAPSHOTS: u32 = 8;
-/// Roll back all volumes whose snapshots were taken together with this one.
+/// Also roll back to all snapshots that were taken together with the given ones. The call fails
+/// with -ENOENT if one of them has been deleted.
 pub const OGEE_WHOLE_GROUP: u32 = 16;
 /// Open for writing.
 pub const OGEE_WRITE: u32 = 32;
@@ -30,29 +35,36 @@ pub const OGEE_WRITE: u32 = 32;
 pub const OGEE_NO_WAIT: u32 = 64;
 /// Leave out the contents of subfolders.
 pub const OGEE_SHALLOW: u32 = 128;
-/// A connection to a cluster.
+/// A connection to a cluster. It has one thread for metadata, and one for the IO of all its
+/// volumes. To spread IO over more cores, connect several times.
 pub struct ogee_client(pub(crate) Client);
 
 /// How to reach a cluster. For a field that is NULL, the library uses the same default as the ogee
-/// command.
+/// command. It looks for the cluster in OGEE_MDS, OGEE_DIR, ./ogee-dev and /etc/ogee/client.conf,
+/// in this order.
 #[repr(C)]
 pub struct ogee_config {
     /// Set by OGEE_INIT.
     pub struct_size: usize,
-    /// "HOST:PORT,...".
+    /// The addresses of the metadata service's nodes: "HOST:PORT,...".
     pub mds: *const c_char,
-    /// The folder of a cluster that `ogee dev up` has made.
+    /// The folder of a development cluster that `ogee dev up` has created.
     pub dev_dir: *const c_char,
-    /// A folder with ca.pem, cert.pem and key.pem.
+    /// A folder with ca.pem, cert.pem and key.pem. OGEE_TLS_DIR can name it too.
     pub tls_dir: *const c_char,
-    /// The folder with the keys of encrypted volumes, each as NAME.key.
+    /// The folder with the keys of encrypted volumes, each as NAME.key. By default OGEE_KEY_DIR,
+    /// the folder "keys" of a development cluster, or /etc/ogee/keys. See also ogee_with_key.
     pub key_dir: *const c_char,
-    /// A shell command that prints the key $OGEE_KEY_NAME, for keys that have no file.
+    /// A shell command that prints the key $OGEE_KEY_NAME, for keys that have no file. By default
+    /// OGEE_KEY_COMMAND.
     pub key_command: *const c_char,
-    /// snapclone's configuration, to open volumes during their lazy restores. By default the file
-    /// that OGEE_REPO_CONFIG names.
+    /// A file that lists backup repositories, in the format of snapclone.toml. It is needed to open
+    /// a volume that still reads from a backup (a lazy restore). By default the file that
+    /// OGEE_REPO_CONFIG names.
     pub repo_config: *const c_char,
-    /// With 0, IO waits for as long as it takes.
+    /// An IO fails with -ETIMEDOUT if it takes longer than this, or waits longer than this for
+    /// earlier writes. With 0 there is no timeout: IO waits for lost replicas to return, and for
+    /// free space.
     pub io_timeout_ms: u64,
 }
 
@@ -67,15 +79,20 @@ pub struct ogee_options {
     pub struct_size: usize,
     /// OGEE_EXIST_OK, and for clones OGEE_NO_WAIT.
     pub flags: u32,
-    /// 512 or 4096. Not for clones.
+    /// The logical sector size: 512 (the default) or 4096. It cannot be changed later. Not for
+    /// clones.
     pub sector_bytes: u32,
-    /// Its pool. A clone in another pool than its source is a copy, which the call waits for.
+    /// The pool that stores the volume's data: by default the pool "default", or for a clone the
+    /// pool of its source. With another pool, a clone is created in the source's pool and then
+    /// moved, which copies its data. If the move fails, the clone stays in the source's pool.
     pub pool: *const c_char,
-    /// Its labels.
+    /// The volume's labels, which are set atomically when it is created. A clone does not inherit
+    /// the labels of its source.
     pub labels: *const *const c_char,
-    /// Encrypts it with the key of this name. Not for clones.
+    /// Encrypts the volume with a new data key, which is wrapped by the key of this name.
+    /// Encryption is permanent, and also applies to the volume's clones. Not for clones.
     pub key: *const c_char,
-    /// Its rate limits. Not for clones.
+    /// The volume's IO rate limits. Not for clones.
     pub limits: *const ogee_limits,
 }
 
@@ -93,7 +110,8 @@ pub extern "C" fn ogee_last_error() -> *const c_char {
     LAST_ERROR.try_with(|last| last.borrow().as_ptr()).unwrap_or(c"".as_ptr())
 }
 
-/// Connects to a cluster. `config` may be NULL.
+/// Locates the cluster and waits until its metadata service responds. `config` may be NULL. Fails
+/// with -EINVAL if nothing names a cluster, or the certificates are unusable.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_connect(
     config: *const ogee_config,
@@ -133,8 +151,9 @@ pub unsafe extern "C" fn ogee_connect(
 }
 
 /// Creates a second client that shares the connection and has one more encryption key; the original
-/// client does not get the key. `secret` has the format of a key file. Free both clients with
-/// ogee_disconnect.
+/// client does not get the key. `secret` has the format of a key file: a line of 64 hexadecimal
+/// digits for each version, the newest first. Any other text fails with -ENOKEY. Free both clients
+/// with ogee_disconnect.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_with_key(
     client: Option<&ogee_client>,
@@ -191,7 +210,12 @@ pub unsafe extern "C" fn ogee_free(result: *mut c_char) {
     }
 }
 
-/// Creates a volume that reads as zeros. `options` and `id` may be NULL.
+/// Creates a volume that reads as zeros, and any missing folders in its path. The volume takes
+/// space only as it is written, and its size may be up to 64 TiB. `options` and `id` may be NULL.
+///
+/// With OGEE_EXIST_OK, an existing volume matches if it is not a clone, has the same size, pool,
+/// sector size, key and limits, and has the given labels. Its content is not compared. To accept
+/// only a repeat of your own request, add a label with a request id.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_create(
     client: Option<&ogee_client>,
@@ -216,7 +240,16 @@ pub unsafe extern "C" fn ogee_create(
     })
 }
 
-/// Clones a snapshot or a volume. A size of 0 keeps the source's. `options` and `id` may be NULL.
+/// Creates a volume with the content of a snapshot, or with the current content of a volume. No
+/// data is copied unless the clone is in another pool, in which case the call waits for the copy.
+/// The source may be deleted later. `size_bytes` is 0 to keep the source's size, or at least that
+/// size; the added part reads as zeros. `options` and `id` may be NULL. Fails with -EDQUOT for a
+/// very long chain of clones.
+///
+/// With OGEE_EXIST_OK, an existing volume matches if it is a clone of this source with these
+/// options. The source must still exist, the clone must not have been flattened, and neither may
+/// have been moved to another pool afterwards. If you give a pool, the first call needs the flag
+/// too, because it records the source in the label "ogee-clone-of".
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_clone(
     client: Option<&ogee_client>,
@@ -247,7 +280,11 @@ pub unsafe extern "C" fn ogee_clone(
     })
 }
 
-/// Takes a snapshot with every write that has completed. Flags: OGEE_EXIST_OK. `id` may be NULL.
+/// Takes a snapshot. It contains every write that completed before this call, and none that begins
+/// after the call returns. The volume's writer may pause for a few milliseconds. `id` may be NULL.
+/// Fails with -EDQUOT if the volume has 4,096 snapshots.
+///
+/// With OGEE_EXIST_OK, an existing snapshot of this name is returned, however old it is.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_snapshot(
     client: Option<&ogee_client>,
@@ -265,8 +302,10 @@ pub unsafe extern "C" fn ogee_snapshot(
     })
 }
 
-/// Takes up to 64 snapshots, each "VOLUME@name", at one moment: all or none. Then the callback,
-/// unless it is NULL, gets each.
+/// Takes snapshots of up to 64 volumes at one consistency point: all or none. Name each snapshot as
+/// "VOLUME@name". Then passes each snapshot to the callback, which may be NULL. Fails with -EBUSY
+/// if two or more of the volumes have a writer that does not answer, even if that is the same
+/// client.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_snapshot_group(
     client: Option<&ogee_client>,
@@ -283,9 +322,12 @@ pub unsafe extern "C" fn ogee_snapshot_group(
     })
 }
 
-/// Moves a volume or a snapshot to the trash. Clones keep their data, and snapshots outlive their
-/// volume. Flags: OGEE_PERMANENTLY, OGEE_FORCE, OGEE_WITH_SNAPSHOTS. Returns 1 if it took the
-/// volume from a writer, and some replicas are down and do not know that yet.
+/// Moves a volume or a snapshot to the trash, or deletes an empty folder. Clones keep their data,
+/// and a volume's snapshots stay until you delete them too. Flags: OGEE_PERMANENTLY, OGEE_FORCE,
+/// OGEE_WITH_SNAPSHOTS. Without OGEE_FORCE, fails with -EBUSY if the volume has a writer.
+///
+/// Returns 1 if the volume was taken from a writer, and some replicas are down and so do not yet
+/// refuse that writer's writes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_delete(
     client: Option<&ogee_client>,
@@ -307,8 +349,10 @@ pub unsafe extern "C" fn ogee_delete(
     })
 }
 
-/// Gives up to 64 volumes the content and size of these snapshots: all or none. What they held
-/// goes to the trash. Flags: OGEE_FORCE, OGEE_WHOLE_GROUP.
+/// Returns up to 64 volumes to the content and size of these snapshots: all or none. Newer
+/// snapshots are kept, and the former content goes to the trash, unless the volume already has
+/// 4,096 snapshots. Repeating the call also undoes any writes since the first call. Flags:
+/// OGEE_FORCE, OGEE_WHOLE_GROUP. Without OGEE_FORCE, fails with -EBUSY if a volume has a writer.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_rollback(
     client: Option<&ogee_client>,
@@ -322,7 +366,9 @@ pub unsafe extern "C" fn ogee_rollback(
     })
 }
 
-/// Grows a volume. Its writer sees the size a moment later.
+/// Grows a volume. Passing the current size is allowed, but a smaller one fails with -EINVAL. The
+/// volume's writer learns the new size a moment later; ogee_grow waits for that. Readers keep the
+/// size that the volume had when they opened it.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_resize(
     client: Option<&ogee_client>,
@@ -332,7 +378,7 @@ pub unsafe extern "C" fn ogee_resize(
     guarded(|| given(client)?.0.resize_volume(text(volume)?, size_bytes).map(|_| 0))
 }
 
-/// Renames a volume. Open handles are not affected.
+/// Renames a volume. Open handles, tasks and policies are not affected.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_rename(
     client: Option<&ogee_client>,
@@ -342,7 +388,10 @@ pub unsafe extern "C" fn ogee_rename(
     guarded(|| given(client)?.0.rename_volume(text(volume)?, text(path)?).map(|_| 0))
 }
 
-/// Starts to make a clone independent. That is done when its `parent` is empty.
+/// Starts copying the data that a clone and its snapshots share with their source, so that they no
+/// longer depend on it. IO continues meanwhile. The flatten has ended when "flatten_total" is 0 in
+/// the `json` from ogee_stat, and the clone is independent when its `parent` is empty. Fails with
+/// -EDQUOT while many flattens run, and with -EBUSY while the volume reads from a backup.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_flatten(
     client: Option<&ogee_client>,
@@ -351,7 +400,7 @@ pub unsafe extern "C" fn ogee_flatten(
     guarded(|| given(client)?.0.flatten(text(volume)?).map(|_| 0))
 }
 
-/// Stops a flatten, if one runs. The next one does not copy the same data again.
+/// Stops a running flatten, if any. A later flatten does not copy the same data again.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_cancel_flatten(
     client: Option<&ogee_client>,
@@ -360,8 +409,11 @@ pub unsafe extern "C" fn ogee_cancel_flatten(
     guarded(|| given(client)?.0.cancel_flatten(text(volume)?).map(|_| 0))
 }
 
-/// Removes the labels of a volume or snapshot whose keys are in `remove`, and then sets some. The
-/// others stay. Both arrays may be NULL.
+/// Removes the labels whose keys are in `remove` from a volume or snapshot, and then sets those in
+/// `set`. Other labels are unchanged. Both arrays may be NULL.
+///
+/// A volume or snapshot can have 32 labels, whose keys and values have up to 255 bytes each. A key
+/// consists of letters, digits and "._-/". A value is any text without control characters.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_set_labels(
     client: Option<&ogee_client>,
@@ -374,8 +426,15 @@ pub unsafe extern "C" fn ogee_set_labels(
     })
 }
 
-/// Takes a volume from a writer that is gone, or with OGEE_FORCE from any. That writer can never
-/// write again. Returns 1 if there was one. After -EHOSTUNREACH, repeat the call.
+/// Detaches a volume from a writer that has stopped responding, which means that the cluster has
+/// not heard from it for the takeover time: by default 60 s for the volume of a VM or a claim, and
+/// 5 s for others. Any other writer needs OGEE_FORCE, or the call fails with -EBUSY. After a
+/// successful call, that writer can never write again. Returns 1 if the volume had a writer, and 0
+/// if it was not attached.
+///
+/// -EHOSTUNREACH can also mean that the volume is detached, but that some replicas are down and do
+/// not refuse the old writer yet, so they may still accept its writes. Repeat the call until it
+/// succeeds.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_detach(
     client: Option<&ogee_client>,
@@ -388,9 +447,14 @@ pub unsafe extern "C" fn ogee_detach(
     })
 }
 
-/// Changes the key that opens an encrypted volume. This rewrites no data. For as long as the trash
-/// would keep the volume, the former key is enough for another rekey, unless an admin gives
-/// OGEE_PERMANENTLY.
+/// Wraps a volume's data key with the newest version of the key named `key`. No data is rewritten,
+/// and an attached client is not interrupted. Clones and backups keep their current key. A deleted
+/// volume can be selected by id.
+///
+/// The cluster keeps the previous wrapped key for the volume's trash retention time, during which
+/// the old key is enough for another rekey. OGEE_PERMANENTLY discards it at once, and requires an
+/// admin. Fails with -EINVAL if the volume is not encrypted, and with -EDQUOT if it already has
+/// eight former wrapped keys.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_rekey(
     client: Option<&ogee_client>,

@@ -13,13 +13,14 @@ pub struct ogee_rate {
     pub struct_size: usize,
     /// The sustained rate; 0 is no limit. For bytes at least 65,536.
     pub rate: u64,
-    /// A higher rate that is allowed after a rest, or 0.
+    /// A higher rate that is allowed after the volume has been idle, or 0 for none.
     pub burst: u64,
-    /// For how long that is allowed, 1 to 3,600.
+    /// How many seconds a burst may last, 1 to 3,600.
     pub burst_seconds: u64,
 }
 
-/// The rate limits of a volume. NULL is no limit; in ogee_set_limits it is no change.
+/// The rate limits of a volume. A field that is NULL means no limit, except in ogee_set_limits,
+/// where it leaves that limit unchanged. To remove a limit there, pass a `rate` of 0.
 #[repr(C)]
 pub struct ogee_limits {
     /// Set by OGEE_INIT.
@@ -77,7 +78,7 @@ pub(crate) fn lend_limits(limits: &Limits, arena: &mut Arena) -> *const ogee_lim
     arena.one(limits)
 }
 
-/// Changes rate limits. The volume's writer obeys at once.
+/// Changes a volume's IO rate limits. They apply to its current writer at once.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_set_limits(
     client: Option<&ogee_client>,

@@ -10,32 +10,41 @@ use ogee_sdk::{ListOptions, SnapshotInfo, VolumeInfo};
 use std::ffi::{c_char, c_int, c_void};
 use std::ptr::null;
 
-/// A volume or a snapshot.
+/// A volume or a snapshot, as it was at the time of the call.
 #[repr(C)]
 pub struct ogee_info {
-    /// The volume's path, or "VOLUME@name".
+    /// The volume's path, or "VOLUME@name" for a snapshot. VOLUME is "id:N" if the snapshot's
+    /// volume is deleted.
     pub name: *const c_char,
-    /// The id of the volume.
+    /// The id of the volume. It survives renames and rollbacks, and is never used again, so a call
+    /// by id cannot affect another volume that has taken the name.
     pub volume_id: u64,
-    /// The id of the snapshot; 0 for a volume.
+    /// The id of the snapshot; 0 for a volume. Later snapshots have higher ids, and an id is never
+    /// used again.
     pub snapshot_id: u64,
-    /// Its size.
+    /// The volume's size; for a snapshot, the size that its volume had.
     pub size_bytes: u64,
-    /// Milliseconds since 1970.
+    /// When the volume was created or the snapshot was taken, in milliseconds since 1970.
     pub created_unix_ms: u64,
-    /// What a clone shares data with, until it is flattened. Otherwise empty.
+    /// For a clone, the current name of the "VOLUME@name" that it shares data with, until it is
+    /// flattened; otherwise empty. A clone of a live volume names only the volume. A deleted source
+    /// appears as "id:N".
     pub parent: *const c_char,
     /// Its labels.
     pub labels: *const *const c_char,
-    /// Whether the volume has a writer.
+    /// Whether a client has the volume open for writing; false for a snapshot.
     pub attached: bool,
     /// The volume's pool; empty for a snapshot.
     pub pool: *const c_char,
-    /// Names it across clusters; see ogee_resolve_disk.
+    /// The permanent id that identifies the volume or snapshot across clusters, such as
+    /// "3f9a1c2e77b04d15-12" or "3f9a1c2e77b04d15-12@7". A restored or mirrored volume may have
+    /// adopted the disk id of its origin. See ogee_resolve_disk.
     pub disk_id: *const c_char,
-    /// The hosts to which the volume is assigned; NULL for a snapshot.
+    /// The hosts to which the volume is assigned, which allows them to attach it. An entry
+    /// "group:NAME" stands for a group of hosts. NULL for a snapshot.
     pub hosts: *const *const c_char,
-    /// The volume's rate limits; NULL for a snapshot.
+    /// The volume's own rate limits; NULL for a snapshot. If its tenant has lower limits ("ceiling"
+    /// in `json`), those apply instead.
     pub limits: *const ogee_limits,
     /// All details of the volume or snapshot, as JSON.
     pub json: *const c_char,
@@ -56,7 +65,7 @@ pub struct ogee_list_options {
     pub labels: *const *const c_char,
     /// Continues a listing after the volume of this name.
     pub after: *const c_char,
-    /// At most so many; 0 is no limit.
+    /// The maximum number of volumes to list; 0 is no limit.
     pub limit: u32,
     /// OGEE_SHALLOW.
     pub flags: u32,
@@ -117,7 +126,8 @@ pub unsafe extern "C" fn ogee_stat(
     })
 }
 
-/// Shows the cluster's identity: 32 hexadecimal digits.
+/// Passes the cluster's identity to the callback: 32 hexadecimal digits. The cluster's disk ids
+/// begin with the first 16.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_cluster_id(
     client: Option<&ogee_client>,
@@ -144,7 +154,9 @@ pub unsafe extern "C" fn ogee_resolve_disk(
     })
 }
 
-/// Lists volumes in the order of their paths. `options` may be NULL.
+/// Lists volumes in the order of their paths. `options` may be NULL. A long listing is not atomic:
+/// a volume that is renamed meanwhile may appear twice or not at all. Filtering by labels still
+/// scans every volume in the folder.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_list_volumes(
     client: Option<&ogee_client>,
@@ -196,8 +208,8 @@ pub unsafe extern "C" fn ogee_list_snapshots(
     guarded(|| visit(&given(client)?.0.snapshots(text(volume)?)?, callback, context, snapshot_info))
 }
 
-/// Lists the snapshots of all volumes, also of deleted ones, that have all these labels. `labels`
-/// may be NULL.
+/// Lists the first `limit` snapshots that have all these labels and an id above `after_id`. This
+/// covers all volumes, including deleted ones. `labels` may be NULL.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_find_snapshots(
     client: Option<&ogee_client>,

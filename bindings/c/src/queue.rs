@@ -105,8 +105,9 @@ pub unsafe extern "C" fn ogee_queue_new(queue: Option<&mut *mut ogee_queue>) -> 
     })
 }
 
-/// Frees a queue. NULL is allowed. Pending reads are cancelled, and their buffers may be reused at
-/// once. Pending writes continue.
+/// Frees a queue. NULL is allowed. Pending reads are cancelled; their buffers may be partly filled,
+/// and may be reused at once. Pending writes continue, and only their results are lost. Later
+/// overlapping writes, ogee_flush and ogee_close wait for them.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_queue_free(queue: Option<Box<ogee_queue>>) -> c_int {
     guarded(|| {
@@ -159,7 +160,8 @@ pub unsafe extern "C" fn ogee_queue_reap(
     })
 }
 
-/// Starts ogee_readv. The buffers, but not the array, must stay valid until it is reaped.
+/// Starts ogee_readv. The buffers, but not the array `iov`, must stay valid until ogee_queue_reap
+/// has returned the IO's completion.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_aio_readv(
     queue: Option<&ogee_queue>,
@@ -177,7 +179,8 @@ pub unsafe extern "C" fn ogee_aio_readv(
     })
 }
 
-/// Starts ogee_writev on a copy of the data. Overlapping writes take effect as they were started.
+/// Starts ogee_writev on a copy of the data, so the buffers may be reused at once. Overlapping
+/// writes take effect in the order in which they were started.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_aio_writev(
     queue: Option<&ogee_queue>,

@@ -10,10 +10,13 @@ use ogee_sdk::{Access, Extent, Result};
 use std::ffi::{c_char, c_int, c_void};
 use std::io::{IoSlice, IoSliceMut};
 
-/// An open volume or snapshot.
+/// An open volume or snapshot. Any number of IOs may be in flight. A write that has completed is
+/// durable on a majority of replicas, and every later read sees it. Reads of a read-only handle
+/// fail with -ENOENT if its volume or snapshot is deleted or rolled back.
 pub struct ogee_volume(pub(crate) Volume);
 
-/// A callback that receives one range. If `is_zero` is set, the range reads as zeros.
+/// A callback that receives one range, which is never empty and may be many GiB long. If `is_zero`
+/// is set, the range reads as zeros, so there is no need to read it.
 pub type ogee_extent_callback = Option<
     unsafe extern "C" fn(offset: u64, len: u64, is_zero: bool, context: *mut c_void) -> c_int,
 >;
@@ -28,8 +31,13 @@ pub(crate) unsafe fn targets<'a>(iov: *const iovec, count: usize) -> Result<Vec<
     all.iter().map(|v| bytes_mut(v.iov_base, v.iov_len).map(IoSliceMut::new)).collect()
 }
 
-/// Opens a volume or a snapshot. Flags: OGEE_WRITE, and with it OGEE_FORCE. A volume has one
-/// writer at a time.
+/// Opens a volume or a snapshot. Without flags, the handle is read-only, and another client may be
+/// writing the volume. Flags: OGEE_WRITE, and with it OGEE_FORCE.
+///
+/// A volume has one writer at a time, so OGEE_WRITE fails with -EBUSY if it already has one, even
+/// in this client. OGEE_FORCE takes the volume from another client. The call also fails with -EROFS
+/// for writing to a snapshot, with -ENOKEY without the key of an encrypted volume, and with -EINVAL
+/// while the volume reads from a backup whose repository is not in `repo_config`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_open(
     client: Option<&ogee_client>,
@@ -52,7 +60,8 @@ pub unsafe extern "C" fn ogee_open(
     })
 }
 
-/// Waits for the writes in flight and detaches. Frees the handle, or NULL, even after an error.
+/// Waits for the writes in flight, and releases the volume so that others can open it for writing.
+/// Frees the handle even after an error; -EHOSTUNREACH loses no completed write. NULL is allowed.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_close(volume: Option<Box<ogee_volume>>) -> c_int {
     guarded(|| volume.map_or(Ok(0), |volume| volume.0.close().map(|()| 0)))
@@ -70,19 +79,20 @@ pub unsafe extern "C" fn ogee_grow(volume: Option<&ogee_volume>, size_bytes: u64
     guarded(|| given(volume)?.0.resize(size_bytes).map(|()| 0))
 }
 
-/// The size.
+/// The size in bytes. It grows when the volume is resized only if this handle is open for writing.
 #[unsafe(no_mangle)]
 pub extern "C" fn ogee_size(volume: Option<&ogee_volume>) -> u64 {
     volume.map_or(0, |volume| volume.0.size_bytes())
 }
 
-/// The unit of IO: 512 or 4096.
+/// The logical sector size in bytes: 512 or 4096. Offsets and lengths must be multiples of it.
 #[unsafe(no_mangle)]
 pub extern "C" fn ogee_sector_size(volume: Option<&ogee_volume>) -> u32 {
     volume.map_or(0, |volume| volume.0.sector_bytes())
 }
 
-/// Fills the whole buffer, and returns 0.
+/// Fills the whole buffer from byte `offset`, and returns 0. Ranges that were never written read as
+/// zeros.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_read(
     volume: Option<&ogee_volume>,
@@ -93,8 +103,10 @@ pub unsafe extern "C" fn ogee_read(
     guarded(|| given(volume)?.0.read_at(bytes_mut(buffer, len)?, offset).map(|()| 0))
 }
 
-/// Writes the whole buffer, and returns 0 when it is durable. After an error other than EINVAL,
-/// ERANGE and EROFS, any part may have been written.
+/// Writes the whole buffer at byte `offset`, and returns 0 when it is durable. After an error other
+/// than -EINVAL, -ERANGE and -EROFS, any part may have been written. After -ETIMEDOUT, the write
+/// may also still take effect later; ogee_flush waits until it cannot. After -ESTALE, this handle
+/// can never write again.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_write(
     volume: Option<&ogee_volume>,
@@ -105,7 +117,8 @@ pub unsafe extern "C" fn ogee_write(
     guarded(|| given(volume)?.0.write_at(bytes(buffer, len)?, offset).map(|()| 0))
 }
 
-/// Like ogee_read. The buffers must not overlap. Only their total must be whole sectors.
+/// Like ogee_read, but fills several buffers from one range. The buffers must not overlap. Only
+/// their total length must be whole sectors.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_readv(
     volume: Option<&ogee_volume>,
@@ -116,7 +129,8 @@ pub unsafe extern "C" fn ogee_readv(
     guarded(|| given(volume)?.0.read_vectored_at(&mut targets(iov, count)?, offset).map(|()| 0))
 }
 
-/// Like ogee_write. Only the total must be whole sectors.
+/// Like ogee_write, but writes several buffers to one range. Only their total length must be whole
+/// sectors.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_writev(
     volume: Option<&ogee_volume>,
@@ -127,7 +141,7 @@ pub unsafe extern "C" fn ogee_writev(
     guarded(|| given(volume)?.0.write_vectored_at(&sources(iov, count)?, offset).map(|()| 0))
 }
 
-/// Makes a range read as zeros, and frees its space.
+/// Makes a range read as zeros, and frees its space. It counts as a write.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_discard(
     volume: Option<&ogee_volume>,
@@ -137,14 +151,22 @@ pub unsafe extern "C" fn ogee_discard(
     guarded(|| given(volume)?.0.discard(offset, len).map(|()| 0))
 }
 
-/// Waits for all earlier writes. It does not report their errors. Completed writes need no flush.
+/// Waits until no earlier write can change the volume any more, not even one that timed out. It
+/// does not report their errors. Completed writes need no flush.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_flush(volume: Option<&ogee_volume>) -> c_int {
     guarded(|| given(volume)?.0.flush().map(|()| 0))
 }
 
-/// Lists the ranges that differ from the snapshot `since`, in ascending order. If the two cannot be
-/// compared, that is the whole volume. With NULL, lists the ranges that hold data.
+/// Lists the ranges that differ from the earlier snapshot `since`, with a granularity of 4 KiB. For
+/// a clone, that may be a snapshot of its source. If `since` is NULL, lists the ranges that hold
+/// data; everything else reads as zeros. The ranges come in ascending order, and adjacent ones are
+/// not always merged.
+///
+/// To reproduce this content, copy the ranges onto a copy of `since`, and resize the copy to this
+/// size. No change is ever missed: if the two cannot be compared, for example after a rollback, the
+/// ranges cover the whole volume. Call this on a snapshot, because a live volume can change during
+/// the listing.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ogee_changes(
     volume: Option<&ogee_volume>,
