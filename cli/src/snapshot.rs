@@ -302,7 +302,11 @@ pub(crate) async fn roll_back_together(
                 ByteLen(size_bytes)
             ));
         }
-        kept.extend(done.undo.iter().map(|undo| format!("{path}@{undo}")));
+        match &done.undo {
+            Some(undo) => kept.push(format!("{path}@{undo}")),
+            // The trash is turned off, or the volume has as many snapshots as it may have.
+            None => lines.push("its former content was not kept, so you cannot undo this".into()),
+        }
         views.push(Timed {
             result: RollbackView { result: done.volume, undo: done.undo, size_bytes_before },
             elapsed_ms,

@@ -530,7 +530,8 @@ impl Client {
     /// as `volume@name`.
     ///
     /// # Errors
-    /// As for one snapshot, and [`ErrorKind::InUse`] if several writers do not answer.
+    /// As for one snapshot, and [`ErrorKind::InUse`] if the writers of two or more volumes do
+    /// not answer.
     #[call(post = "/v1/snapshot-groups", status = 201)]
     pub async fn create_snapshot_group(&self, snapshots: &[Selector]) -> Result<Vec<SnapshotInfo>> {
         let mut members = vec![];
@@ -607,8 +608,9 @@ impl Client {
     }
 
     /// Atomically returns up to 64 volumes to the content and size of these snapshots. Newer
-    /// snapshots are kept, and the former content goes to the trash. Repeating the call also undoes
-    /// any writes since the first call.
+    /// snapshots are kept, and the former content goes to the trash, unless the trash is turned off
+    /// or the volume has 4,096 snapshots. Repeating the call also undoes any writes since the first
+    /// call.
     ///
     /// # Errors
     /// [`ErrorKind::Attached`]; [`ErrorKind::NotFound`] also if a part of a whole group is deleted.

@@ -58,6 +58,8 @@ fn a_deleted_template_serves_its_clone_and_is_freed_by_a_flatten() -> Result<()>
         Ok((cluster.json(&["status"])?["tasks"] == 0).then_some(()))
     })?;
     assert_eq!([cluster.checksum("k")?, cluster.checksum("k@s")?], [content.clone(), content]);
+    let said = run(&cluster, "trash keep k --hours 0; snapshot rollback k@s")?;
+    ensure!(said.contains("you cannot undo this"), "{said}");
     cluster.shut_down()
 }
 
