@@ -50,14 +50,16 @@ pub struct MdsConfig {
     #[serde(default)]
     pub metrics: Option<Address>,
     /// Seconds of silence after which the MDS marks a chunkserver out and rebuilds its replicas
-    /// elsewhere. Default: 600, at least 3. Planned restarts should be shorter than this.
+    /// elsewhere, unless its host is in maintenance or at least half of its pool is down. Default:
+    /// 600, at least 3. Planned restarts should be shorter than this.
     #[serde(default = "default_rebuild_after_seconds")]
     pub rebuild_after_seconds: u32,
     /// Maximum copysets per chunkserver. Default: 50, at most 1,024. Even idle copysets cost CPU.
     #[serde(default = "default_copysets_per_chunkserver_max")]
     pub copysets_per_chunkserver_max: u32,
     /// Hours for which the trash keeps deleted volumes and snapshots, and a volume's contents from
-    /// before a rollback. Default: 24. With 0, deletion is immediate.
+    /// before a rollback. Default: 24. With 0, deletion is immediate, except for volumes that have
+    /// their own retention.
     #[serde(default = "default_trash_hours")]
     pub trash_hours: u32,
     /// Seconds for which the host of a VM or a claim must be silent before that may start

@@ -4,8 +4,9 @@
 //! and the problems that the target was last told about, so a receiver that was down for hours gets
 //! only one message.
 //!
-//! Invariants: every problem that lasts for the target's delay is sent, and so is its end. The only
-//! input of time is the duration since the last call, so a jump of the wall clock has no effect.
+//! Invariants: every problem that reaches the target's severity and lasts for its delay is sent,
+//! and so is its end, except for three kinds that `note_present` ignores. The only input of time is
+//! the duration since the last call, so a jump of the wall clock has no effect.
 
 use crate::health::{ProblemKind, SUMMARY_SUBJECT};
 use ogee_mds_machine::cluster::events::{RecordedProblem, Severity};
@@ -17,7 +18,7 @@ use std::time::Duration;
 /// delay of the target takes precedence.
 const GATHER: Duration = Duration::from_secs(5);
 /// A problem has ended when it has been absent for twice the target's delay. To damp flapping, each
-/// recurrence multiplies that time by `FLAP_FACTOR`, up to `QUIET_MAX`.
+/// recurrence multiplies that time by `FLAP_FACTOR`. It never exceeds `QUIET_MAX`.
 const FLAP_FACTOR: u32 = 4;
 const QUIET_MAX: Duration = Duration::from_hours(1);
 /// After a problem has been absent for this long, its earlier recurrences no longer count.

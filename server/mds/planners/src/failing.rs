@@ -2,9 +2,9 @@
 //!
 //! A drain adds each new replica before it removes the old one, so a wrong decision costs only the
 //! copying. Invariants:
-//! - A pool drains one such disk at a time.
-//! - Most disks of the pool must be healthy, because otherwise the errors probably have a common
-//!   cause outside the disks.
+//! - A pool drains one such drive at a time. A drain that is stuck does not count.
+//! - At least half of the disks of the pool must be healthy, because otherwise the errors probably
+//!   have a common cause outside the disks.
 //! - Every replica must have a healthy target disk, which does not become nearly full.
 
 use crate::rebuild::ClusterView;

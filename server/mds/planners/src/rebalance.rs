@@ -83,7 +83,7 @@ impl ClusterView {
         Some(MoveAction::Start { copyset, conf_epoch: row.conf_epoch, removed: Some(replica), to })
     }
 
-    /// All moves that rebalancing would make if nothing else changed.
+    /// The moves that rebalancing would make if nothing else changed, up to `PREVIEW_MAX`.
     pub fn rebalance_preview(&self) -> Vec<Transfer> {
         let mut then = self.clone();
         let mut transfers = vec![];

@@ -14,7 +14,7 @@
 //!   failover, only the stale member is replaced.
 //! - A replica that works is removed only if all others work too.
 //! - At most [`MOVES_MAX`] moves run at once, [`MOVES_PER_TARGET_MAX`] per target, so that rebuilds
-//!   do not starve guest IO.
+//!   do not starve guest IO. Moves that only remove a replica are counted separately.
 
 use crate::room::DiskRoom;
 use ogee_common::id::{ChunkserverId, CopysetId, PoolId, ReplicaId};

@@ -9,6 +9,7 @@
 //! | fenced | ABORTED | | wrong-cluster | UNAUTHENTICATED |
 //! | in-use | FAILED_PRECONDITION | | unavailable | UNAVAILABLE |
 //! | outdated | FAILED_PRECONDITION | | needs-confirmation | FAILED_PRECONDITION |
+//! | needs-key | PERMISSION_DENIED | | | |
 //!
 //! Invariants: every error carries its machine-readable kind in [`ERROR_METADATA`]. A follower also
 //! sends the leader's address, empty if unknown. The message is the human-readable chain of causes.

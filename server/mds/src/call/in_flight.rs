@@ -5,7 +5,8 @@
 //! - A refused call has not been read, so its client can safely retry it.
 //! - Heartbeats and renewals each have a separate limit, so that a busy host is not considered dead
 //!   and loses nothing that it holds.
-//! - Storage hosts have no limit.
+//! - Storage hosts have no limit. Nor have callers without a certificate, as in a cluster without
+//!   TLS.
 
 use super::admission::Priority;
 use bytes::Bytes;

@@ -50,7 +50,9 @@ impl OlderNodeCheck {
         let core = &nodes.core;
         let (saved, is_outdated) =
             core.read(|tx| Ok((tx.get::<NodeMarksRow>(&())?, tx.has::<OutdatedRow>(&())?)))?;
-        // Another leader may have saved marks that are newer than these answers.
+        // Skip the check while the metadata is outdated and awaits a recovery. Also skip it if the
+        // term has changed, because another leader may have saved marks that are newer than these
+        // answers.
         if is_outdated || core.log.lead().borrow().term != term {
             return Ok(());
         }

@@ -37,7 +37,8 @@ use std::time::Duration;
 /// that page.
 const LISTED_MAX: usize = 512;
 const SEARCHED_MAX: usize = 8192;
-/// Building the inventory takes at most 1/N of the leader's time.
+/// Building the inventory takes at most 1/N of the leader's time, unless that would require a
+/// longer pause than `INVENTORY_PAUSE_MAX`.
 const INVENTORY_SHARE: u32 = 50;
 /// The longest pause between two inventories, so that a leader that was stalled during one does not
 /// pause for long.

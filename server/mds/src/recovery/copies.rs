@@ -23,7 +23,7 @@ use std::time::Duration;
 const INTERVAL_MIN: Duration = Duration::from_secs(2);
 /// Copying may take 1/`SHARE` of the leader's time.
 const SHARE: u32 = 50;
-/// Number of chunkservers that always have the newest copy.
+/// Number of chunkservers that get a new copy at the shortest interval.
 const PRIMARY_HOLDERS: usize = 5;
 /// The other chunkservers get a copy this many times less often.
 const OTHERS_SLOWER: u32 = 20;

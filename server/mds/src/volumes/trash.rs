@@ -112,7 +112,7 @@ pub(crate) struct Trash {
     pub(crate) usage: Arc<SpaceUsage>,
     pub(crate) takeovers: Arc<Takeovers>,
     pub(crate) volumes: Arc<Volumes>,
-    /// The default retention. Zero disables the trash.
+    /// The default retention. Zero disables the trash for volumes without their own retention.
     pub(crate) trash_keep: Duration,
     pub(crate) memory: TrashTimers,
 }

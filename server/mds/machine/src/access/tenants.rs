@@ -5,9 +5,9 @@
 //! its volumes and folders. Only growth is refused, never a deletion. **A volume never leaves its
 //! tenant**, so a right that was checked before a command still holds when the command is applied.
 //!
-//! The trash has a separate allowance, and a tenant that exceeds it cannot grow. Exceeding it
-//! purges nothing, because otherwise an attacker could push a deleted volume out of the trash. See
-//! ADR 0045.
+//! The trash has a separate allowance, and a tenant that exceeds it cannot create volumes or
+//! snapshots. Exceeding it purges nothing, because otherwise an attacker could push a deleted
+//! volume out of the trash. See ADR 0045.
 
 use crate::access::rows::{FormerTenantRow, SharedRow, TenantRow, TenantUsage};
 use crate::limits::FLATTENS_MAX;

@@ -44,7 +44,8 @@ pub fn done(tx: &mut Tx<'_>, id: u64, copyset: CopysetId) -> Step<()> {
 }
 
 /// The tasks that a copyset may run now: all seals and flattens, and each layer's oldest merge and
-/// its deletion once no earlier seal of that layer is pending. A fence counts as a seal.
+/// its deletion once no earlier seal of that layer is pending. A fence counts as a seal. Returns a
+/// limited number of tasks, and none while the copyset is being salvaged.
 pub fn of_copyset(tx: &Tx<'_>, copyset: CopysetId) -> Step<Vec<(u64, TaskRow)>> {
     of_copyset_with(tx, copyset, &mut UrgentTasks::default())
 }

@@ -4,9 +4,9 @@
 //! for a VM. Those must be mirrored too, or a failback would leave them behind. So a promotion
 //! gives this site a policy with the source's filter, named `POLICY.from-PEER`.
 //!
-//! Invariants: the filter comes from the peer, which may be hostile, so an inherited policy never
-//! selects a volume that existed before the promotion. It lasts only while some volume of the
-//! original policy is primary or demoted here.
+//! Invariants: the filter comes from the peer, which may be hostile, so the filter never selects a
+//! volume that existed before the promotion. An inherited policy mirrors only while some volume of
+//! the original policy is primary or demoted here.
 
 use crate::mirrors::eligibility;
 use crate::mirrors::rows::{

@@ -561,7 +561,7 @@ fn follow_settings(
         return Ok(());
     };
     // A wrongly wrapped key from the source would make all syncs unreadable, so keep the former
-    // wrapped key for as long as they are kept.
+    // wrapped key for at least 7 days, and until the syncs that exist now have expired.
     match unless_refused(encryption::rekey(tx, id, key, Some(7 * DAY_MS)))? {
         Some(_) => {
             if is_rekeyed {

@@ -2,8 +2,9 @@
 //!
 //! Each module of this crate states the invariants that its commands keep. [`check`] derives the
 //! same facts again from whole tables, without using the code that maintains them. The machine
-//! checks after every command in the simulation and in builds with debug assertions, which
-//! includes all unit and component tests. Other builds never check.
+//! checks after every command in the simulation and in builds with debug assertions, which includes
+//! all unit and component tests. It skips some commands once the tables are large. Other builds
+//! never check.
 //!
 //! A relation must be a pure function of the rows that it reads through [`Rows`], because it is
 //! only checked again when one of those tables has changed. When you add a table, add its

@@ -65,10 +65,11 @@ pub fn adopt(tx: &mut Tx<'_>, id: VolumeId, disk: DiskId, now_unix_ms: u64) -> S
     if !check(tx, id, disk)? {
         give(tx, id, None, disk)?;
         if row.attached.is_none() {
-            // Raise the epoch above all epochs of the original volume, so that no saved guest of
-            // the original can resume on this copy. Those epochs are unknown, but the time in
-            // milliseconds exceeds them: they began at 0 or at the time of an earlier adoption, and
-            // rose more slowly than the clock.
+            // Choose a boot epoch that the original volume has not used, so that no saved guest of
+            // the original can resume on this copy. The original's epochs are unknown, but they
+            // began at 0 or at the time of an earlier adoption and rose more slowly than the clock,
+            // so the time in milliseconds exceeds them. A mirror's promotion puts them far ahead of
+            // the clock instead, where an exact match is very unlikely.
             row.epoch = row.epoch.max(AttachEpoch(now_unix_ms));
             row.outdate_guests();
             tx.put(&id, &row);
