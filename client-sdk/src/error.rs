@@ -70,7 +70,7 @@ kinds! {
     /// [`crate::Config::io_timeout`] has passed. A write may have been made, even in part.
     /// Or the timeout of a wait has passed, such as [`crate::MirrorOptions::timeout`].
     TimedOut = "timed-out", TimedOut;
-    /// Every replica of this range is damaged or lost.
+    /// Every replica of this range is damaged or lost, or its data keeps being damaged in transit.
     DataLoss = "data-loss", InvalidData;
     /// A background task failed or was cancelled. The message says why.
     TaskFailed = "task-failed", Other;

@@ -8,9 +8,9 @@ use std::path::Path;
 /// The reconnect syntax, which depends on the QEMU version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QemuReconnect {
-    /// `reconnect-ms=200`: QEMU 9.2 and later, the only way from 11 on.
+    /// `reconnect-ms=200`: QEMU 9.2 and later, the only way from 10.2 on.
     Milliseconds,
-    /// `reconnect=1`: up to QEMU 10.
+    /// `reconnect=1`: up to QEMU 10.1.
     Seconds,
 }
 

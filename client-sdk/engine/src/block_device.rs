@@ -123,7 +123,7 @@ pub enum IoErrorKind {
     NoSpace,
     /// The IO timeout expired. The outcome of a write is unknown.
     TimedOut,
-    /// Data failed its checksum on every replica.
+    /// Data failed its checksum on every replica, or repeatedly in transit.
     Corrupt,
     /// All replicas of this range were declared lost. Other ranges still work.
     Lost,

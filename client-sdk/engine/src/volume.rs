@@ -185,8 +185,8 @@ impl BlockDevice for Volume {
     }
 
     /// Extents have page granularity. The result ends soon after the second extent starts, or after
-    /// 1 GiB of placed chunks. Unless [`Volume::can_compare`] accepts `since`, everything counts as
-    /// changed. Sends one query per placed chunk (16 MiB). Not counted as an IO.
+    /// about 1 GiB of placed chunks. Unless [`Volume::can_compare`] accepts `since`, everything
+    /// counts as changed. Sends one query per placed chunk (16 MiB). Not counted as an IO.
     fn extents(
         &self,
         offset: u64,

@@ -88,7 +88,7 @@ pub struct Spec {
     /// Queues offered, 1 to 64.
     #[serde(default = "queues_default")]
     pub queues: u16,
-    /// The disk serial that the guest sees, 1 to 20 printable characters. Defaults to the volume's.
+    /// The disk serial that the guest sees, as `serial` validates it. Defaults to the volume's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub serial: Option<String>,
     /// Permission bits of the socket. Defaults to the daemon's setting.
@@ -107,7 +107,7 @@ const fn queues_default() -> u16 {
     ogee_vhost_blk::NUM_QUEUES_DEFAULT
 }
 
-/// Validates a virtio-blk serial: 1 to 20 printable ASCII characters.
+/// Validates a virtio-blk serial: 1 to 20 printable ASCII characters, without spaces.
 pub fn serial(text: &str) -> Result<String, String> {
     let is_serial = (1..=ogee_vhost_blk::ID_BYTES).contains(&text.len())
         && text.bytes().all(|b| b.is_ascii_graphic());

@@ -20,11 +20,11 @@ use ogee_proto::mds::AttachVolumeRequest;
 /// Maximum number of unplaced segments that one `extents` call reports as holes. They cover 4 TiB
 /// and take at most 64 MDS queries.
 const EXTENT_SEGMENTS_MAX: usize = 4096;
-/// Chunks that one `extents` call covers: 1 GiB, 64 chunkserver queries. The last eight chunks may
-/// have one extent per page, so a result has at most 32,769 extents.
+/// An `extents` call starts no further batch of queries after this many chunks (1 GiB). The last
+/// batch, of up to eight chunks, may have one extent per page, so a result has at most 32,769.
 const EXTENT_CHUNKS_MAX: usize = 64;
 
-/// A list of extents that merges neighbours of the same kind.
+/// A list of extents that merges neighbours with the same `kind` and `changed`.
 #[derive(Debug, Default)]
 struct ExtentList(Vec<Extent>);
 

@@ -12,9 +12,10 @@
 //! DIR/NAME.log           log of supervisor and server
 //! ```
 //!
-//! NAME is the volume's name and 16 hex digits of its SHA-256. Invariants: a record is replaced
-//! atomically. It may be stale, so callers check the process or device before they act on it. Only
-//! root may access the folder, because its sockets give write access to the volumes.
+//! NAME is up to 32 characters of the volume's name, and 16 hex digits of the whole name's SHA-256.
+//! Invariants: a record is replaced atomically. It may be stale, so callers check the process or
+//! device before they act on it. Only root may access the folder, because its sockets give write
+//! access to the volumes.
 
 use super::child;
 use super::device::{System, device_path};
