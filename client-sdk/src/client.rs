@@ -497,7 +497,8 @@ impl Client {
     /// begins after the call returns. The volume's writer may pause for a few milliseconds.
     ///
     /// # Errors
-    /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::Limit`] at 4,096 snapshots.
+    /// [`ErrorKind::AlreadyExists`]; [`ErrorKind::Limit`] at 4,096 snapshots, or for a tenant's
+    /// members at 4,000, including those in the trash.
     #[call]
     pub async fn create_snapshot(
         &self,
