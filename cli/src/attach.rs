@@ -85,7 +85,7 @@ pub(crate) struct SocketArgs {
     #[arg(long, conflicts_with_all = ["read_only", "steal"])]
     pub incoming: bool,
     /// The virtual machine that owns the volume; it is then detached when that machine stops, when
-    /// this host reboots, or after five minutes without a client
+    /// this host reboots, or after five minutes without a client unless its QEMU is still running
     #[arg(long, value_name = "NAME")]
     pub owner: Option<String>,
     /// The permanent id of the owning VM; for libvirt: virsh domuuid NAME [default: its name]

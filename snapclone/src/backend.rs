@@ -481,7 +481,8 @@ pub struct RepoLocation {
     pub endpoint: Option<String>,
     /// S3 region; by default `AWS_REGION` or `us-east-1`.
     pub region: Option<String>,
-    /// Put the bucket name in the host name instead of the path. Always on for Amazon's server.
+    /// Put the bucket name in the host name instead of the path. This is always done if
+    /// `endpoint` is not set.
     #[serde(default)]
     pub virtual_hosts: bool,
     /// CA certificates (PEM) to verify the S3 server with, instead of the system's.

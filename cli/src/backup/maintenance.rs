@@ -48,8 +48,8 @@ struct RuleArgs {
     /// Use these rules instead of those that the backups have recorded, such as last=3,daily=7
     #[arg(long, value_name = "RULES", value_parser = parse_keep, group = "instead")]
     keep: Option<Keep>,
-    /// Expire all of a policy's backups of a volume if the policy has not backed that volume up for
-    /// this long
+    /// Expire all of a policy's backups of a volume if the newest of them is this much older than
+    /// the repository's newest backup by any policy, not counting those within the grace period
     #[arg(long, value_name = "DURATION", value_parser = seconds_with_unit, group = "instead")]
     retire_after: Option<u64>,
     /// Confine --keep and --retire-after to one policy, as prune --dry-run lists it

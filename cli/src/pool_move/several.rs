@@ -61,7 +61,7 @@ pub(super) async fn move_family(
         m::PoolMoveRequest { list_descendants: true, ..request_for(&template, &to.pool, 0) };
     let plan = mds.plan_pool_move(request).await.context(format!("move {path}"))?;
     let family = BTreeSet::from_iter(plan.descendants.into_iter().chain([template.id]));
-    // The listing leaves out the clones that belong to other tenants.
+    // If the caller is a tenant, `oldest_first` leaves out the clones that belong to others.
     let is_left = |it: &m::Volume| family.contains(&it.id) && it.pool_name != to.pool;
     let volumes = oldest_first(&mds, is_left).await?;
     move_all(context, &volumes, to).await

@@ -14,7 +14,8 @@ pub(crate) struct Settings {
     /// Take the location and the keys from a recovery file, or from snapclone's configuration
     #[arg(long, value_name = "FILE")]
     pub(super) from: Option<PathBuf>,
-    /// Write the recovery file, which has all that a restore without this cluster needs
+    /// Write the recovery file, which a restore without this cluster needs. It has the repository's
+    /// location and keys, but no temporary S3 credentials
     #[arg(long, value_name = "FILE")]
     pub(super) save: Option<PathBuf>,
     /// S3 server, http(s)://host:port [default: Amazon's]

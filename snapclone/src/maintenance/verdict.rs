@@ -67,7 +67,7 @@ pub struct MaintenanceRules {
     /// If set, these retention counts apply instead of those recorded in the backups.
     pub keep: Option<Keep>,
     /// If set, all backups that a policy made of a volume expire once the newest of them is this
-    /// much older than the repository's newest backup of any policy.
+    /// much older than the repository's newest backup of any policy that counts towards retention.
     pub retire_after: Option<Duration>,
     /// Confines `keep` and `retire_after` to one policy.
     pub policy: Option<PolicyRef>,

@@ -50,7 +50,7 @@ pub struct SnapcloneConfig {
     /// TLS or tokens and exposes no volume names.
     pub metrics: Option<Address>,
     /// The `host:port` that serves paired clusters. It opens at the first pairing. Default: port
-    /// 7400 of all interfaces.
+    /// 7400 of all interfaces, or only of loopback if the MDS is reached through loopback.
     pub mirror_listen: Option<Address>,
 }
 

@@ -202,7 +202,8 @@ pub(super) async fn init(job: &Job<'_>, block_bytes: Option<u32>) -> Result<Valu
     Ok(json!({"id": repo.id()}))
 }
 
-/// Queues a garbage collection once a day (UTC), and a lock renewal if the bucket locks objects.
+/// Queues a garbage collection once a day (UTC), and a lock renewal if the bucket has a default
+/// retention period.
 ///
 /// All instances use the same idempotency keys, so each task is created once. A large policy run
 /// can evict those keys from the MDS, so each instance also remembers the day. After a failure, the

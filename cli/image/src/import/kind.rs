@@ -1,7 +1,7 @@
 //! Detects a file's type from its first and last bytes, using a signature table and no IO.
 //!
 //! Invariant: a file that matches no signature is never classified as a disk, so that a web page or
-//! a truncated download is not imported as one.
+//! an unknown archive is not imported as one.
 
 /// Bytes examined at the start of a file. The btrfs superblock is at 64 KiB.
 pub(super) const HEAD_BYTES: usize = 68 << 10;
