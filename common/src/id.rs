@@ -1,7 +1,8 @@
 //! Typed ids. Each has its own type, so that a layer id cannot be passed in place of a volume id.
 //!
-//! All are allocated by the MDS, start at 1 and are never reused; 0 is never a valid id. The one
-//! exception is [`ChunkIndex`] and [`SegmentIndex`], which are positions and start at 0.
+//! The ids of objects are allocated by the MDS and never reused, and 0 is never a valid id.
+//! Positions such as [`ChunkIndex`], counters such as [`AttachEpoch`], and the random [`SessionId`]
+//! follow their own rules.
 
 use crate::limits::RECOVERY_IDS_SKIPPED;
 use serde::{Deserialize, Serialize};

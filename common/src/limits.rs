@@ -120,8 +120,9 @@ pub const MDS_NODES_MAX: usize = 16;
 /// Segments asked for in one GetLayout call: 64 GiB of a volume, an answer of about 20 KiB.
 pub const LAYOUT_PREFETCH_SEGMENTS: u32 = 64;
 
-/// Free bytes below which a chunkserver refuses writes that would allocate space (1 GiB). The
-/// reserve is for logs, checkpoints and entries that were already proposed.
+/// Free bytes below which a chunkserver refuses writes that would allocate space, by default and on
+/// a disk of at least 20 GiB (see [`space_reserve_bytes`]). The reserve is for logs, checkpoints
+/// and entries that were already proposed.
 pub const SPACE_RESERVE_BYTES: u64 = 1 << 30;
 /// Bulk work stops when a disk has less than this many times its reserve free. The space in between
 /// is for guests.

@@ -1,4 +1,4 @@
-//! The only place that draws random numbers outside tests.
+//! Random numbers for ids, jitter and NVMe secrets.
 
 use rand::RngExt;
 use std::cell::Cell;

@@ -1,7 +1,7 @@
 //! Stubs for the gRPC services of the MDS: [`MdsStub`] calls them, and [`MdsServer`] serves the
 //! traits in [`services`]. `build.rs` lists their methods from `protos/`.
 //!
-//! tonic's own stubs instantiate its whole stack for each of about a hundred methods, in every
+//! tonic's own stubs instantiate its whole stack for each of well over a hundred methods, in every
 //! crate that uses them. These hand encoded messages to tonic, so all of it is compiled once, here.
 //! On the wire it is ordinary gRPC.
 

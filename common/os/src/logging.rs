@@ -4,7 +4,7 @@
 //! library is limited to `error`, because it floods the log while a peer is down.
 //!
 //! A daemon whose start can fail holds its log back until it is ready. A failed start then prints
-//! only its error, and a successful one loses no warning.
+//! only its error, and a successful one prints the held lines, up to 64 KiB.
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -78,8 +78,9 @@ impl Quotas {
 
     /// Counts a connection. A storage host needs no permit.
     ///
-    /// A tenant may have as many connections as are still free. One tenant therefore takes at most
-    /// half, and the next at most half of the rest (Choudhury and Hahne, "Dynamic queue length
+    /// A tenant may have as many connections as are still free, apart from the
+    /// `IDENTITY_CONNECTIONS_MIN` that each identity always gets. One tenant therefore takes about
+    /// half, and the next about half of the rest (Choudhury and Hahne, "Dynamic queue length
     /// thresholds for shared-memory packet switches", 1998). Each plane is counted separately,
     /// because a client whose probes were refused would report a broken link.
     pub(super) fn admit(

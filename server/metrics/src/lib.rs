@@ -4,8 +4,8 @@
 //! and start a [`MetricsServer`]. Invariants: this crate keeps no counters; each scrape reads
 //! current values. Scrapes run on a dedicated thread, never on the daemon's event loop. The server
 //! handles a few connections at a time, for at most [`CONNECTION_TIMEOUT`], so clients cannot tie
-//! up memory or threads. There is no TLS or authentication. Only `ogee daemon host` exposes volume
-//! names.
+//! up memory or threads. There is no TLS or authentication. The metrics of the MDS, and of the
+//! daemons that serve volumes (`host`, `vhost-blk` and `nbd`), contain volume names.
 //!
 //! ```no_run
 //! # use std::sync::Arc;

@@ -1,10 +1,10 @@
 //! The receiving side of a Raft snapshot install. `docs/internals/rebuilds.md` has the argument.
 //!
-//! A Raft snapshot at position S carries only the layers. The receiver walks through the columns
-//! and asks for a [`Delta`] of each: what has changed since it last saw them. A delta brings its
-//! columns to one exact position, S or later. Every second the receiver also asks again for the
-//! columns that it has already copied, and so follows the guests' writes without needing the
-//! sender's log.
+//! A Raft snapshot at position S carries only the layers. The receiver walks through the *columns*
+//! (a column is all chunk versions with the same chunk index, in any layer of the copyset) and asks
+//! for a [`Delta`] of each: what has changed since it last saw them. A delta brings its columns to
+//! one exact position, S or later. Every second the receiver also asks again for the columns that
+//! it has already copied, and so follows the guests' writes without needing the sender's log.
 //!
 //! Invariants:
 //! - A delta and its position take effect at one instant, for readers and for checkpoints. So an
@@ -44,8 +44,9 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// Updating copied columns takes at most this many times as long as copying new ones, so that the
 /// copy always ends.
 const FOLLOW_SHARE_MAX: u32 = 4;
-/// The most ranges of columns that one request lists, each with its own log position. A range takes
-/// at most 15 bytes, so this bounds the size of the request.
+/// The most ranges of columns that one request lists, each with its own log position. (A *column*
+/// is all chunk versions with the same chunk index, in any layer of the copyset.) A range takes at
+/// most 15 bytes, so this bounds the size of the request.
 const REQUEST_RUNS_MAX: usize = 2048;
 /// After waiting this long for space, the install fails and is retried, because the data that it
 /// wants may have been deleted meanwhile.

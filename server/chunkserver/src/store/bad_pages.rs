@@ -180,7 +180,8 @@ fn to_wire(pages: PageSet) -> Bytes {
 }
 
 /// Lists the bad pages of these replicas for the heartbeat. If they do not all fit, the report
-/// takes rows from each layer in turn, so that every affected layer appears.
+/// takes rows from each layer in turn, so that one badly damaged layer does not crowd out the
+/// others.
 pub async fn report(stores: &[Arc<CopysetStore>]) -> Vec<mds::BadRow> {
     let mut turns: BTreeMap<LayerId, usize> = BTreeMap::new();
     let mut listed = vec![];

@@ -5,8 +5,8 @@
 //! - Replay after a crash. A copyset's *lag* is how far the log has grown since its oldest
 //!   uncheckpointed entry. From [`LAG_DUE`] on, one copyset per tick is due, and from [`LAG_LATE`]
 //!   on, all are.
-//! - Log size. The newest [`LOG_BYTES_MAX`] are kept for lagging followers, and the rest is purged.
-//!   A copyset whose last checkpoint is older than that gets a new one.
+//! - Log size. The newest entries, up to the [`LogBudget`], are kept for lagging followers, and the
+//!   rest is purged. A copyset whose last checkpoint is older than that gets a new one.
 //!
 //! Invariant: age alone never triggers a checkpoint of a copyset without new entries.
 
@@ -36,7 +36,8 @@ const LAG_DUE: u64 = 256 << 20;
 const LAG_LATE: u64 = 384 << 20;
 /// Write load counts as low (calm) if the log grows by fewer bytes than this in a tick.
 const CALM_BYTES: u64 = 128 << 10;
-/// Maximum size of the retained log.
+/// Maximum size of the retained log. A disk below 16 GiB keeps a sixteenth of its size, but at
+/// least `LOG_BYTES_MIN`.
 const LOG_BYTES_MAX: u64 = 1 << 30;
 /// Replaces `LOG_BYTES_MAX` in a simulation, which writes little data.
 const LOG_BYTES_MAX_SIMULATED: u64 = 4 << 20;

@@ -36,7 +36,8 @@ use tokio::sync::Notify;
 /// Bytes charged to the throttle for comparing a row.
 const ROW_COST_BYTES: usize = 1280;
 /// Key: [`Depth::key`]. Value: format version, then [`ScrubProgress`] as postcard. Read only at
-/// startup; an unreadable record is ignored.
+/// startup; if the record is unreadable, the progress is lost, and the next scrub waits for a full
+/// interval or for an order from the MDS.
 const TABLE_SCRUB: Table = Table::new(35, "scrub");
 const FORMAT: u8 = 4;
 /// Rate limit of the light scrub: about 6,000 rows per second, which describe 6 GiB of data.
