@@ -287,7 +287,9 @@ fn refusal(kind: IoErrorKind) -> RequestRefusal {
         IoErrorKind::NoSpace => (Errno::NoSpc, "the cluster has no space for new data"),
         IoErrorKind::TimedOut => (Errno::Io, "too few replicas answer, or the pool is full"),
         IoErrorKind::Lost => (Errno::Io, "all replicas of this range are lost"),
-        IoErrorKind::Corrupt => (Errno::Io, "data failed its checksum on every replica"),
+        IoErrorKind::Corrupt => {
+            (Errno::Io, "data failed its checksum on every replica, or in transit")
+        }
         IoErrorKind::Closed => (Errno::Shutdown, "the volume was detached"),
         IoErrorKind::Gone => (Errno::Shutdown, "it was deleted, or the volume was rolled back"),
     };

@@ -142,7 +142,7 @@ impl std::fmt::Display for IoErrorKind {
             Self::Fenced => "another client took the volume",
             Self::NoSpace => "the pool is full",
             Self::TimedOut => "timed out",
-            Self::Corrupt => "data failed its checksum on every replica",
+            Self::Corrupt => "data failed its checksum on every replica, or in transit",
             Self::Lost => "all replicas of this range are lost",
             Self::Closed => "the volume is closed",
             Self::Gone => "the volume or snapshot was deleted or rolled back",
