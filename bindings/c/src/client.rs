@@ -282,7 +282,7 @@ pub unsafe extern "C" fn ogee_clone(
 
 /// Takes a snapshot. It contains every write that completed before this call, and none that begins
 /// after the call returns. The volume's writer may pause for a few milliseconds. `id` may be NULL.
-/// Fails with -EDQUOT if the volume has 4,096 snapshots.
+/// Fails with -EDQUOT if the volume has 4,096 snapshots, or 4,000 if the caller is a tenant.
 ///
 /// With OGEE_EXIST_OK, an existing snapshot of this name is returned, however old it is.
 #[unsafe(no_mangle)]
