@@ -1,8 +1,8 @@
 """Rows of the suite `compat` that boot a virtual machine from an Ogee volume.
 
 A guest reads a marker from its disk, writes 4 MiB and reads them back (guest-init). Then the
-machine is reset and does it again, as firmware and drivers find other rings after a reset. At the
-end the volume must hold what the guest wrote.
+machine, unless it is an s390x, is reset and does it again, as firmware and drivers find other rings
+after a reset. At the end the volume must hold what the guest wrote.
 """
 
 import hashlib
@@ -169,7 +169,7 @@ def command_line(chroot, machine, socket_name):
 
 
 def boot(row, chroot, images):
-    """Boots the machine twice from a clone."""
+    """Boots the machine from a clone, and again after a reset if it supports that."""
     machine = MACHINES[row.kind]
     if machine.architecture == "s390x" and row.release == "12":
         machine = replace(machine, packages=["qemu-system-misc"])
