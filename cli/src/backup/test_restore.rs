@@ -14,7 +14,7 @@ use crate::{Context, Result, names};
 use clap::Args;
 use ogee_cli_support::fail::{self, ErrorContext, OrError};
 use ogee_cli_support::lookup::open_to_write;
-use ogee_cli_support::staging::{VolumeSpec, create_on, volume_bytes_for};
+use ogee_cli_support::staging::{VolumeSpec, create_on, delete_temporary, volume_bytes_for};
 use ogee_cli_support::work::unless_stopped;
 use ogee_client::{BlockDevice, Cluster, IoErrorKind, OpenMode};
 use ogee_common::name::{VolumePath, staging_path};
@@ -22,7 +22,6 @@ use ogee_common::size::ByteLen;
 use ogee_common::{clock, rng};
 use ogee_image::boot::BootArgs;
 use ogee_os::signals::StopSignals;
-use ogee_proto::mds as m;
 use ogee_snapclone::{
     Index, RepoErrorKind, Repositories, Repository, TransferError, compare, parent_of,
 };
@@ -257,8 +256,7 @@ fn is_damage(error: &TransferError) -> bool {
 
 /// Deletes the volume if it exists, even if it is still attached.
 async fn remove(cluster: &Cluster, path: &VolumePath) -> Result<()> {
-    let request = m::DeleteVolumeRequest { path: path.to_string() };
-    match cluster.mds().take_and_delete_volume(request).await.map(drop) {
+    match delete_temporary(cluster, path.to_string()).await {
         Err(e) if e.kind != ogee_proto::MdsErrorKind::NotFound => {
             let error = call_failed(&format!("delete volume {path}"), &e);
             Err(error.with_advice(&format!(

@@ -134,17 +134,22 @@ pub async fn delete_on_error<T>(
         Err(error) if error.kind() == ErrorKind::NotFound => return step,
         Err(_) => return step.map_err(|why| why.with_advice(&advice)),
     }
-    // An interrupted copy may still have the volume attached.
-    let request = m::DeleteVolumeRequest { path: path.to_string() };
-    let Err(error) = cluster.mds().take_and_delete_volume(request).await else { return step };
-    // An operator may not delete a volume permanently, so move it to the trash instead.
-    let request = m::TrashVolumeRequest { path: path.to_string(), take: true };
-    if error.kind == ogee_proto::MdsErrorKind::Denied
-        && cluster.mds().trash_volume(request).await.is_ok()
-    {
-        return step;
+    match delete_temporary(cluster, path.to_string()).await {
+        Ok(()) => step,
+        Err(_) => step.map_err(|why| why.with_advice(&advice)),
     }
-    step.map_err(|why| why.with_advice(&advice))
+}
+
+/// Deletes a volume that a command has created for itself, even if an interrupted copy still has it
+/// attached. An operator may not delete a volume permanently, so for that role it goes to the trash.
+pub async fn delete_temporary(cluster: &Cluster, path: String) -> Result<(), MdsCallError> {
+    let mds = cluster.mds();
+    match mds.take_and_delete_volume(m::DeleteVolumeRequest { path: path.clone() }).await {
+        Err(error) if error.kind == MdsErrorKind::Denied => {
+            mds.trash_volume(m::TrashVolumeRequest { path, take: true }).await.map(drop)
+        }
+        deleted => deleted.map(drop),
+    }
 }
 
 /// Attaches the volume, runs `copy` and detaches. An error of `copy` takes precedence.

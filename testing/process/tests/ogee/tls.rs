@@ -141,6 +141,9 @@ fn a_tenant_reaches_only_its_own_by_command_task_and_token() {
     admin("tenant create acme --volumes 3");
     admin(&format!("backup create rival/secret@v1 --repo {}", cluster.repo_url()));
     cluster.join("operator ann --tenant acme").expect("joined");
+    // This role may not delete the test's temporary volume permanently.
+    cluster.join("operator olga").expect("joined");
+    admin(&format!("backup test rival/secret --repo {} --tls-dir olga", cluster.repo_url()));
 
     let port = Port::reserve().expect("a port");
     let service = cluster.join("service backups").expect("joined");
