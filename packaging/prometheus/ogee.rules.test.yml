@@ -102,8 +102,7 @@ tests:
       - {series: 'ogee_disk_capacity_bytes{chunkserver="1"}', values: '100x180'}
       - {series: 'ogee_disk_free_bytes{chunkserver="1"}', values: '14x180'}
       - {series: 'ogee_backup_overdue_seconds{volume="vm1"}', values: '0+60x180'}
-      - {series: 'ogee_backup_volumes{state="paused"}', values: '3x180'}
-      - {series: 'ogee_mds_policies', values: '1x180'}
+      - {series: 'ogee_mds_problems{kind="volumes-uncovered"}', values: '1x180'}
       - {series: 'ogee_mds_problems{kind="backups-failing"}', values: '1x180'}
       - {series: 'ogee_mds_raw_used_bytes', values: '750+0.1x180'}
       - {series: 'ogee_mds_raw_free_bytes', values: '250-0.1x180'}

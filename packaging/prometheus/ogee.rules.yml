@@ -241,15 +241,14 @@ groups:
         annotations:
           summary: "A policy has failed, or cannot finish a run before the next is due"
           action: "ogee policy ls"
-      # A cluster without any policy is probably backed up in another way.
+      # As in `ogee status`, a cluster without any scheduled policy is assumed to be backed up in
+      # another way.
       - alert: OgeeVolumesUncovered
-        expr: >-
-          sum(max by (state) (ogee_backup_volumes{state=~"uncovered|paused"})) > 0
-          and max(ogee_mds_policies) > 0
+        expr: max(ogee_mds_problems{kind="volumes-uncovered"}) > 0
         for: 1h
         labels: {severity: ticket}
         annotations:
-          summary: "Volumes without an active policy: {{ $value }}"
+          summary: "Some volumes have no active backup policy"
           action: "ogee policy volumes --uncovered"
       # A takeover needs a few seconds. Hosts wait meanwhile, and get no errors.
       - alert: OgeeNvmeUnserved
