@@ -6,6 +6,7 @@
 
 use super::group::GroupLog;
 use crate::is_large_entry;
+use bytes::Bytes;
 use std::collections::{HashMap, VecDeque};
 
 /// `order` is cleaned of stale items only when its length exceeds twice the number of live entries
@@ -14,6 +15,22 @@ const SWEEP_MIN: usize = 1024;
 /// Entries that are already applied and replicated may fill only `1 / CONSUMED_SHARE` of the cache,
 /// because only a change of leader needs them. The rest is for lagging followers.
 const CONSUMED_SHARE: usize = 32;
+
+/// Payloads shorter than this are copied into the cache. A write of one page is longer.
+const COPIED_BELOW_BYTES: usize = 4096;
+
+/// What to cache for a payload.
+///
+/// A payload is usually a slice of a connection's receive buffer, and keeps that whole buffer
+/// allocated. The cache counts only payload bytes, so on a quiet connection thousands of small
+/// entries would each hold a buffer that is otherwise full of heartbeats or read requests.
+pub(super) fn to_cached(payload: &Bytes) -> Bytes {
+    if payload.len() < COPIED_BELOW_BYTES {
+        Bytes::copy_from_slice(payload)
+    } else {
+        payload.clone()
+    }
+}
 
 #[derive(Default)]
 pub(super) struct PayloadCache {
@@ -100,7 +117,6 @@ mod tests {
     use super::super::format::{EntryKind, LogPoint};
     use super::super::group::{Location, Slot};
     use super::*;
-    use bytes::Bytes;
 
     fn push(
         cache: &mut PayloadCache,

@@ -8,7 +8,7 @@
 //! - `logged` is each group's state as of the last encoded record, which a segment's head must
 //!   store. `groups` also includes the queued records.
 
-use super::cache::PayloadCache;
+use super::cache::{PayloadCache, to_cached};
 use super::error::{Result, WalError, WalErrorKind};
 use super::format::{
     BATCH_HEADER, BatchEncoder, BatchId, EntryKind, GROUP_STATE, GroupState, LogPoint, SavedVote,
@@ -267,7 +267,7 @@ impl WalCore {
             self.stamp += 1;
             let stamp = self.stamp;
             let len = payload.len();
-            let cached = Some(payload.clone());
+            let cached = Some(to_cached(&payload));
             let slot = Slot { term, kind, len, stored: len, stamp, location: None, cached };
             self.groups.entry(group).or_default().push(index, slot);
             self.cache.added(group, index, stamp, len);

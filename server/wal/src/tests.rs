@@ -384,6 +384,22 @@ async fn what_was_replaced_while_it_was_queued_pins_nothing() {
 }
 
 #[tokio::test]
+async fn a_small_cached_entry_does_not_keep_its_receive_buffer() {
+    let temp = temp();
+    let wal = open(temp.path()).await;
+    // A page is the control: it stays in its buffer, so that the IO path copies nothing.
+    for (index, bytes, is_released) in [(0, 200, true), (1, 4096, false)] {
+        let buffer = Bytes::from(vec![7; 64 << 10]);
+        let small = LogEntry { payload: buffer.slice(..bytes), ..entry(index, 1, 0) };
+        put_durably(&wal, 1, vec![small]).await;
+        // The writer may still hold the previous batch when it reports that as durable.
+        put_durably(&wal, 2, vec![entry(index, 1, 0)]).await;
+        assert!(wal.pressure().cached_bytes >= bytes);
+        assert_eq!(buffer.is_unique(), is_released, "{bytes} bytes");
+    }
+}
+
+#[tokio::test]
 async fn cold_entries_are_read_from_files() {
     let temp = temp();
     let wal = open(temp.path()).await;
