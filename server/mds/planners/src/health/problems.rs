@@ -9,6 +9,7 @@ use super::{
     Presence, ReplicaState, describe_unreadable, is_majority,
 };
 use ogee_common::id::ChunkserverId;
+use ogee_common::name::VolumePath;
 use ogee_common::sim::{self, InjectedBug};
 use ogee_mds_machine::cluster::events::{RecordedProblem, Severity};
 use ogee_proto::mds::{self, FailingJob, Unreadable};
@@ -235,10 +236,12 @@ impl HealthFacts {
     }
 
     /// The volume argument for a suggested command: the path if there is exactly one volume, and
-    /// otherwise a placeholder.
+    /// otherwise a placeholder. The hidden target of a pool move has a description in place of a
+    /// path, and no command can name it.
     fn volume_operand(&self, volumes: &[u64]) -> &str {
+        let is_path = |text: &&String| VolumePath::parse(text).is_ok();
         match volumes {
-            [only] => self.paths.get(only).map_or("VOLUME", String::as_str),
+            [only] => self.paths.get(only).filter(is_path).map_or("VOLUME", String::as_str),
             _ => "VOLUME",
         }
     }

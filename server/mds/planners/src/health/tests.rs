@@ -237,6 +237,15 @@ fn a_slow_or_partly_hung_leader_hands_over_even_while_a_replica_is_down() {
 }
 
 #[test]
+fn advice_names_a_volume_only_by_a_real_path() {
+    let mut facts = healthy();
+    facts.clients[0].waiting = vec![WaitingIo { volume: 7, seconds: 9, is_moving: true }];
+    facts.assert_says(Severity::AtRisk, "(ogee volume why vm1)");
+    facts.paths.insert(7, "the move of vm1".into());
+    facts.assert_says(Severity::AtRisk, "(ogee volume why VOLUME)");
+}
+
+#[test]
 fn a_client_that_waits_outweighs_healthy_daemons() {
     let mut facts = healthy();
     facts.clients[0].waiting = vec![WaitingIo { volume: 7, seconds: 9, is_moving: true }];
