@@ -198,7 +198,8 @@ fn after_a_recovery_of_the_metadata_status_asks_for_the_saved_file() {
     let text = fs::read_to_string(&config).expect("read");
     fs::write(&config, text.replace("bootstrap = false", "bootstrap = true")).expect("written");
     assert!(cluster.revive().is_err(), "an empty MDS must not look well");
-    cluster.ok(&words("admin mds recover --from metadata.copy")).expect("recovered");
+    let said = cluster.ok(&words("admin mds recover --from metadata.copy")).expect("recovered");
+    assert!(said.contains("ogee repo set main --from FILE"), "{said}");
     cluster.revive().expect("restarted");
 
     let snapclone = snapclone(&cluster, "a", "");

@@ -38,6 +38,7 @@ use ogee_mds_machine::placement::salvage::SalvageCommand;
 use ogee_mds_machine::placement::topology::Registration;
 use ogee_mds_machine::placement::{PAIR, failover, pools, salvage, topology};
 use ogee_mds_machine::recovery::skip;
+use ogee_mds_machine::repositories::rows::RepositoryRow;
 use ogee_mds_machine::row::Counter;
 use ogee_mds_machine::snapshots::clones;
 use ogee_mds_machine::snapshots::rows::{
@@ -226,6 +227,12 @@ pub fn reconcile(
     for (_, PeerRow { name, .. }) in tx.all()? {
         let advice = format!("pair again: ogee peer invite {name}");
         found.changes.push(format!("peer {name}: no copy holds its keys; {advice}"));
+    }
+    for (name, RepositoryRow { spec, .. }) in tx.all()? {
+        if spec.stores_key || spec.stores_credentials {
+            let advice = format!("give it its recovery file: ogee repo set {name} --from FILE");
+            found.changes.push(format!("repository {name}: no copy holds its keys; {advice}"));
+        }
     }
     finished_restores(tx, &known, &mut found)?;
     mirrors(tx, &known, &mut found)?;
