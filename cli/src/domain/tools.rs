@@ -42,7 +42,10 @@ pub(super) fn printed(program: &str, done: &Output) -> Result<String> {
 
 fn complaint(program: &str, said: &str) -> CliError {
     if said.contains("failed to get domain") {
-        return fail::not_found("this host has no such domain; see: virsh list --all");
+        return fail::not_found(
+            "this host has no such domain; see: virsh list --all; if `ogee vm ls` lists the VM, \
+             first define it here: ogee vm start NAME --define-only",
+        );
     }
     // Warnings, the usage or the hook's command line may come first.
     let after = |start| Some(said.split_once(start)?.1);
