@@ -229,7 +229,7 @@ pub fn reconcile(
         found.changes.push(format!("peer {name}: no copy holds its keys; {advice}"));
     }
     for (name, RepositoryRow { spec, .. }) in tx.all()? {
-        if spec.stores_key || spec.stores_credentials {
+        if spec.stores_secrets() {
             let advice = format!("give it its recovery file: ogee repo set {name} --from FILE");
             found.changes.push(format!("repository {name}: no copy holds its keys; {advice}"));
         }
