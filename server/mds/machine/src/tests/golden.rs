@@ -46,7 +46,7 @@ use crate::mirrors::rows::{
 use crate::mirrors::syncs::NewSync;
 use crate::mirrors::verification::VerifiedSlice;
 use crate::nvme::rows::ExportedRow;
-use crate::outcome::CommandOutcome;
+use crate::outcome::{BegunSync, CommandOutcome, Grant, SnapshotInfo, SyncCopy, VolumeInfo};
 use crate::placement::failover::{FailoverChange, FailoverStep};
 use crate::placement::pools::PoolCommand;
 use crate::placement::rows::{
@@ -72,7 +72,7 @@ use crate::row::{AppliedRow, Counter, CounterRow, RequestOrderRow, RequestRow};
 use crate::service_tasks::commands::ServiceTaskCommand;
 use crate::service_tasks::rows::{
     EndedServiceTaskRow, Lane, LaneRow, OpenServiceTaskRow, QueuedTaskRow, ServiceTaskKeyRow,
-    ServiceTaskRow, TaskTenantRow, TenantTasksRow,
+    ServiceTaskRow, ServiceTaskState, TaskTenantRow, TenantTasksRow,
 };
 use crate::service_tasks::{ServiceTaskHolder, TaskEnd};
 use crate::snapshots::clones::RollbackPart;
@@ -94,8 +94,8 @@ use crate::volumes::rows::{
 };
 use crate::volumes::trash::{TrashCommand, TrashEntry};
 use ogee_common::id::{
-    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, PolicyId, PoolId, ReplicaId,
-    SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
+    AttachEpoch, ChunkserverId, CopysetId, DirectoryId, LayerId, NvmeExportId, PolicyId, PoolId,
+    ReplicaId, SegmentIndex, ServiceTaskId, SnapshotGroupId, VolumeId, VolumeSeq, VolumeSnapshotId,
 };
 use ogee_common::owner::{Owner, OwnerKind};
 use ogee_common::qos::{LimitChanges, LimitKind, RateLimit, VolumeLimits};
@@ -385,8 +385,8 @@ fn version_rows(l: &mut Lines) {
     l.row(&77, &RecoveryRow::Rival);
 }
 
-fn service_task_rows(l: &mut Lines) {
-    let row = |state| ServiceTaskRow {
+fn service_task_row(state: ServiceTaskState) -> ServiceTaskRow {
+    ServiceTaskRow {
         work: backup_of("x"),
         repository: "main".into(),
         sources: vec![VolumeId(3)],
@@ -402,13 +402,16 @@ fn service_task_rows(l: &mut Lines) {
         started_unix_ms: 1001,
         ended_unix_ms: 1002,
         key: Some([7; 16]),
-    };
-    use crate::service_tasks::rows::ServiceTaskState as S;
+    }
+}
+
+fn service_task_rows(l: &mut Lines) {
+    use ServiceTaskState as S;
     for (id, state) in [S::Queued, S::Running, S::Cancelling, S::Done, S::Failed, S::Cancelled]
         .into_iter()
         .enumerate()
     {
-        l.row(&ServiceTaskId(id as u64 + 1), &row(state));
+        l.row(&ServiceTaskId(id as u64 + 1), &service_task_row(state));
     }
     l.row(&ServiceTaskId(4), &OpenServiceTaskRow);
     l.row(&(1, 12), &EndedServiceTaskRow(ServiceTaskId(4)));
@@ -953,7 +956,7 @@ fn repository_commands() -> [RepositoryCommand; 3] {
 }
 
 fn nvme_rows(l: &mut Lines) {
-    use ogee_common::id::{NvmeExportId, NvmeGatewayId};
+    use ogee_common::id::NvmeGatewayId;
     let (export, gateway) = super::nvme::golden_rows();
     l.row(&NvmeExportId(4), &export);
     l.row(&(VolumeId(2), VolumeSnapshotId(3)), &ExportedRow(NvmeExportId(4)));
@@ -1220,6 +1223,123 @@ proptest! {
             let _ = <(DirectoryId, String)>::from_key(input);
         }
     }
+}
+
+fn volume_info() -> VolumeInfo {
+    VolumeInfo {
+        id: VolumeId(2),
+        path: "t/a".into(),
+        tenant: Some("t".into()),
+        ceiling: options_row().limits,
+        hosts: vec!["h".into()],
+        size_bytes: 1 << 30,
+        layer: LayerId(3),
+        seq: VolumeSeq(4),
+        created_unix_ms: 5,
+        parent: "b@v1".into(),
+        parent_ids: Some((VolumeId(6), VolumeSnapshotId(7))),
+        labels: [("k".into(), "v".into())].into(),
+        pool_name: "p".into(),
+        allocated_segments: 8,
+        snapshots: 9,
+        epoch: AttachEpoch(11),
+        boot: AttachEpoch(10),
+        cluster: 12,
+        owner: applicant().owner,
+        migration: Some((AttachEpoch(11), "next host".into())),
+        attached_by: Some("vm host".into()),
+        depth: 13,
+        pool: PoolId(14),
+        origin: Some(OriginRow { origin: origin(), adopted: None }),
+        lineage: LayerId(15),
+        pool_move: Some((ServiceTaskId(16), "q".into())),
+        mirror_role: Some(MirrorRole::Demoted),
+        nvme_export: Some(NvmeExportId(17)),
+    }
+}
+
+fn snapshot_info() -> SnapshotInfo {
+    SnapshotInfo {
+        id: VolumeSnapshotId(1),
+        name: "v1".into(),
+        volume: VolumeId(2),
+        volume_path: "t/a".into(),
+        layer: LayerId(3),
+        seq: VolumeSeq(4),
+        size_bytes: 1 << 30,
+        created_unix_ms: 5,
+        ready: true,
+        confirming: false,
+        clones: 6,
+        consistency: Consistency::Bypassed,
+        group: Some(SnapshotGroupId(7)),
+        group_size: 8,
+        shared: true,
+        nvme_export: Some(NvmeExportId(9)),
+        labels: [("k".into(), "v".into())].into(),
+        deleted_volume: Some("t/b".into()),
+        origin: Some(OriginRow { origin: origin(), adopted: None }),
+        volume_adopted: Some(origin().disk),
+        cluster: 10,
+    }
+}
+
+fn outcomes() -> Vec<CommandOutcome> {
+    let grant = Grant {
+        volume: volume_info(),
+        snapshot: Some(VolumeSnapshotId(1)),
+        layer: LayerId(2),
+        seq: VolumeSeq(3),
+        epoch: AttachEpoch(4),
+        size_bytes: 1 << 30,
+        ancestry: vec![(LayerId(5), VolumeSeq(6))],
+        cluster: [7; 16],
+        backup: Some((LayerId(5), backup_row())),
+    };
+    let copy = SyncCopy {
+        volume: VolumeId(1),
+        snapshot: 2,
+        base: 3,
+        size_bytes: 4,
+        data_key: 5,
+        offset: 6,
+        is_full: true,
+    };
+    let task = (ServiceTaskId(1), service_task_row(ServiceTaskState::Running));
+    let copying = BegunSync::Copy { holder: 7, copies: vec![copy], is_template: false };
+    vec![
+        CommandOutcome::Done,
+        CommandOutcome::Volume(Box::new(volume_info())),
+        CommandOutcome::Snapshot(Box::new(snapshot_info())),
+        CommandOutcome::Attached(Box::new(grant)),
+        CommandOutcome::Segment { copysets: vec![CopysetId(1)], sealing: Some(2) },
+        CommandOutcome::Pool(PoolId(1)),
+        CommandOutcome::Group { group: SnapshotGroupId(7), snapshots: vec![snapshot_info()] },
+        CommandOutcome::ServiceTask(Box::new(task)),
+        CommandOutcome::Claimed { id: ChunkserverId(1), cluster: [2; 16], older_than: 3 },
+        CommandOutcome::MdsNode(1),
+        CommandOutcome::RolledBack(vec![(volume_info(), Some("t/old".into()))]),
+        CommandOutcome::Policy(PolicyId(1)),
+        CommandOutcome::MirrorSync(BegunSync::Unchanged(vec![VolumeId(1)])),
+        CommandOutcome::MirrorSync(copying),
+        CommandOutcome::MirrorSync(BegunSync::Waits),
+        CommandOutcome::NvmeExport(NvmeExportId(1)),
+    ]
+}
+
+/// The outcome of a request is stored for its retries, so a newer build must be able to read it.
+#[test]
+fn outcomes_have_their_golden_bytes() {
+    let mut text = String::new();
+    for outcome in outcomes() {
+        let debug = format!("{outcome:?}");
+        let word = debug.split(|c: char| !c.is_alphanumeric()).next().unwrap_or_default();
+        let answer = Ok(outcome);
+        let bytes = encode_answer(&answer);
+        assert_eq!(decode_answer(&bytes).expect("an answer"), answer);
+        writeln!(text, "{word} | {}", hex::encode(&bytes)).expect("text");
+    }
+    assert_golden("outcomes.txt", &text);
 }
 
 #[test]
