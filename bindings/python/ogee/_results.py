@@ -29,7 +29,8 @@ class Deleted:
     """The result of a deletion."""
 
     unfenced: bool
-    """The volume was taken from a client, and some replicas are down and do not know that yet."""
+    """True if the volume was taken from a client by force, and some replicas are down and so do not
+    yet refuse that client's writes."""
     until_unix_ms: int
     """Until when the trash keeps it; 0 if it is gone permanently."""
 
@@ -126,8 +127,9 @@ class MirrorInfo:
     interval_seconds: int
     """The time between syncs."""
     lag_ms: int | None
-    """How long ago that is. A forced promotion loses the writes of this time. Both are `None`
-    before the first sync, and while a step of this site's clock has made them unknown."""
+    """The age of `as_of_unix_ms`. A forced promotion loses the writes of this period. Both fields
+    are `None` before the first sync, and while a jump of this site's clock has made them unknown.
+    """
     last_sync: MirrorSyncStats | None
     """At the secondary: the last sync of its whole group."""
     peer: str
@@ -145,7 +147,7 @@ class MirrorInfo:
     syncs: int
     """At the secondary: the syncs so far, with those that found no change."""
     total_bytes: int
-    """Where that sync ends; 0 if none runs."""
+    """The offset at which the running sync ends; 0 if none is running."""
     verification: MirrorVerification
     """What comparing the content of the two sites has found."""
     volume: str
@@ -163,7 +165,8 @@ class MirrorOutcome:
     since_unix_ms: int
     """Identifies the start of the wait. It may be ahead of the wall clock."""
     waits_for: str | None
-    """If present, the action is not done. Repeat it with `since_unix_ms`."""
+    """What the action is still waiting for, or absent if it is done. To keep waiting, repeat the
+    call with `since_unix_ms`."""
 
 
 MirrorRole = Literal[
@@ -199,7 +202,7 @@ class MirrorSyncStats:
     millis: int
     """The duration of the sync in milliseconds."""
     wire_bytes: int
-    """What they took on the link."""
+    """The bytes that were sent over the network for the changed pages."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -233,7 +236,7 @@ class MovePlan:
     parent: str
     """What it is a clone of, or empty."""
     parent_name: str
-    """The same for people: a deleted parent has its last name instead of its id."""
+    """`parent` for display: a deleted parent appears under its last name instead of its id."""
     room_bytes: int
     """What that pool can take."""
     shared_bytes: int
@@ -275,12 +278,13 @@ class NvmeExportInfo:
     hosts: list[NvmeHost]
     """The hosts that may connect."""
     id: int
-    """Calls take it as `export:ID`."""
+    """The export's id. To select the export in a call, write `export:ID`."""
     nqn: str
     """The subsystem's name. No other export ever has it, not even one of the same volume. It may
     change, with `uuid`, when a former host is allowed again."""
     owner: str | None
-    """The gateway that does the IO. A snapshot has none, because all its paths do."""
+    """The gateway that serves the volume's IO. A snapshot has no owner, because all its gateways
+    serve reads."""
     paths: list[NvmePath]
     """A host should connect to all of these."""
     problem: str
@@ -288,7 +292,7 @@ class NvmeExportInfo:
     read_only: bool
     """True for a snapshot."""
     serving: bool
-    """IO is possible, and each gateway that is up knows the last change."""
+    """Whether hosts can do IO, and every running gateway knows the export's latest settings."""
     shared: bool
     """Whether several hosts may write."""
     size_bytes: int
@@ -298,7 +302,8 @@ class NvmeExportInfo:
     snapshot_id: int | None
     """The id of that snapshot."""
     uuid: str
-    """Of the namespace. A host has the disk at `/dev/disk/by-id/nvme-uuid.UUID`."""
+    """The UUID of the NVMe namespace. On a host, the disk appears as
+    `/dev/disk/by-id/nvme-uuid.UUID`."""
     volume: str
     """The present path of its volume."""
     volume_id: int
@@ -314,7 +319,7 @@ class NvmeGatewayInfo:
     exports: int
     """The number of exports that have a path here."""
     id: int
-    """It stays through restarts."""
+    """The gateway's id, which does not change when it restarts."""
     name: str
     """Its name."""
     owned: int
@@ -322,7 +327,7 @@ class NvmeGatewayInfo:
     port: int
     """Its TCP port."""
     up: bool
-    """Whether the MDS hears it."""
+    """Whether the gateway is in contact with the MDS."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -352,7 +357,7 @@ class NvmePath:
     port: int
     """Its TCP port."""
     up: bool
-    """Whether the MDS hears it."""
+    """Whether the gateway is in contact with the MDS."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -381,17 +386,19 @@ class PeerInfo:
     """Another cluster, to or from which volumes are mirrored."""
 
     addresses: list[str]
-    """Where we connect."""
+    """The addresses at which this cluster connects to the peer."""
     advertised: list[str]
-    """Where it should connect; empty for the addresses of our snapclones."""
+    """The addresses at which the peer should connect to this cluster. If empty, it uses those of
+    this cluster's snapclone daemons."""
     cluster: str
     """The identity that it claims, in hexadecimal; empty until it is paired."""
     error: str
-    """Why not; empty before the first attempt."""
+    """Why the last connection to the peer failed; empty before the first attempt."""
     fingerprint: str
-    """Of both keys, so both sites show the same. Empty without keys."""
+    """A fingerprint of both clusters' keys, so that both sites show the same value. Empty until
+    there are keys."""
     fixed_addresses: bool
-    """Our admin has set those. Otherwise the peer tells them."""
+    """Whether an admin of this cluster has set `addresses`. Otherwise the peer announces them."""
     id: int
     """Survives a new pairing, and is never used again."""
     name: str
@@ -401,7 +408,7 @@ class PeerInfo:
     reachable: bool
     """Whether our last connection to it has worked."""
     refused: bool
-    """That error lasts until an admin acts."""
+    """Whether `error` is a refusal that persists until an admin acts."""
     state: PeerState
     """How far the pairing is."""
     token_expires_unix_ms: int | None
@@ -434,9 +441,11 @@ class PolicyInfo:
     revision: int
     """Raised by every change."""
     site_unix_ms: int
-    """A site task has run after the runs that had ended by then."""
+    """The last site task, which writes a site record to the backup repository, covers all runs that
+    had ended by this time."""
     snapshot_run: PolicyRun | None
-    """If it keeps both: the oldest open run of snapshots. The others are those of backups."""
+    """If the policy keeps both snapshots and backups, this is its oldest unfinished snapshot run,
+    and the other fields describe its backup runs."""
     spec: PolicySpec
     """The policy's settings."""
     state: PolicyState
@@ -522,9 +531,10 @@ class PoolInfo:
     copysets: int
     """Its replication groups."""
     copysets_changing: int
-    """Those that still have fewer or more than `replicas`."""
+    """The number of copysets that still have fewer or more replicas than `replicas`."""
     copysets_wanted: int
-    """How many the operator has asked for. 0: the number grows with the disks."""
+    """The number of copysets that the operator has asked for. With 0, the number grows with the
+    disks."""
     failures_survived: int
     """Zones that may fail in addition to `zones_down` without stopping IO, once no copyset is
     changing. With two replicas, the MDS must survive the failure too."""
@@ -548,7 +558,7 @@ class PoolInfo:
     usable_capacity_bytes: int
     """How much its volumes could store if the disks were empty."""
     zones: int
-    """Their zones."""
+    """The number of zones that its disks are in."""
     zones_down: int
     """Zones in which a disk that still has replicas is down, hung or failed."""
 
@@ -576,9 +586,9 @@ class RateLimit(TypedDict, total=False):
     """The most IOs or bytes in a second. The default is no limit."""
 
     burst: int
-    """A higher rate that is allowed after a rest, or 0."""
+    """A higher rate that is allowed after the volume has been idle, or 0 for none."""
     burst_seconds: int
-    """For how long that is allowed, 1 to 3,600."""
+    """How many seconds a burst may last, 1 to 3,600."""
     rate: int
     """The sustained rate; 0 is no limit. For bytes at least 65,536."""
 
@@ -600,15 +610,17 @@ class SecondarySettings:
     bandwidth: int
     """Bytes per second on the link; 0 is no limit."""
     folder: str
-    """Comes before their paths. If it is empty, they keep their paths."""
+    """The folder that is prepended to the paths of the peer's volumes. If it is empty, they keep
+    their paths."""
     keep: Keep
     """The syncs that stay as snapshots."""
     paused: bool
-    """This site pulls nothing."""
+    """Whether this site has stopped fetching changes from the peer."""
     peer: str
     """The peer's name."""
     pool: str
-    """For new volumes. If it is empty, the pool of the same name, or the only one."""
+    """The pool for newly mirrored volumes. If it is empty, a volume goes to the pool with the same
+    name as at the source, or to the only pool."""
     time_zone: str
     """The IANA zone in which the periods of `keep` begin."""
 
@@ -620,18 +632,20 @@ class SnapshotInfo:
     clones: int
     """How many other volumes share its data, also those in the trash."""
     consistency: str
-    """What made it exact: `quiesced`, `detached` or `bypassed`."""
+    """How writes were stopped for the snapshot: `quiesced` (the writer paused), `detached` (there
+    was no writer) or `bypassed` (the writer did not respond, so the chunkservers refused its late
+    writes)."""
     created_unix_ms: int
     """When it was taken."""
     deleted_volume: str | None
     """The last path of its volume, if that is deleted."""
     disk_id: str
-    """Its cluster, its volume and its id: `3f9a1c2e77b04d15-12@7`. Or the id that it has adopted.
-    """
+    """The snapshot's permanent id, made of the cluster's prefix, the volume's id and its own id:
+    `3f9a1c2e77b04d15-12@7`. It may instead have adopted an id from another cluster."""
     group: int | None
     """Snapshots with the same number were taken at one moment."""
     group_size: int
-    """How many those were; 0 without a group."""
+    """The number of snapshots that were taken together in `group`; 0 without a group."""
     id: int
     """Later snapshots have higher ids. An id is never used again."""
     labels: dict[str, str]
@@ -643,7 +657,8 @@ class SnapshotInfo:
     nvme_export: int | None
     """The id of its NVMe export. It cannot be deleted while it has one."""
     ready: bool
-    """False while the cluster shuts out a client that did not answer. Reads and clones wait."""
+    """False while the cluster is still blocking the delayed writes of a client that did not respond
+    when the snapshot was taken. Reads and clones of the snapshot wait until then."""
     seq: int
     """For diagnosis: its seq in that layer."""
     shared: bool
@@ -706,7 +721,8 @@ class TrashItem:
     deleted_unix_ms: int
     """When it was deleted."""
     held_bytes: int | None
-    """Space on all disks that only this item needs, once that is counted."""
+    """The space, including all replicas, that purging this item would free. Absent until it has
+    been counted."""
     id: int
     """The id of the volume or snapshot."""
     kind: TrashKind
@@ -720,7 +736,7 @@ class TrashItem:
     tenant: str
     """Its tenant; empty if it has none."""
     until_unix_ms: int
-    """When it goes permanently, unless a disk fills up before."""
+    """When the item will be deleted permanently. That may happen earlier if a disk fills up."""
     volume: str
     """The volume's path. For a snapshot of a deleted volume, `id:N`."""
 
@@ -759,7 +775,8 @@ class VolumeInfo:
     backup_repository: str
     """The repository of that backup."""
     ceiling: Limits
-    """Those of its tenant, which only an admin can change. The lower of the two holds."""
+    """The rate limits that its tenant imposes, which only an admin can change. The lower of these
+    and `limits` applies."""
     client_gone: bool
     """Whether that client is dead, or cut off from the cluster."""
     created_unix_ms: int
@@ -767,8 +784,9 @@ class VolumeInfo:
     depth: int
     """How many layers from clones and rollbacks lie below its own data."""
     disk_id: str
-    """As in the names of sockets: `3f9a1c2e77b04d15-12`. These are its cluster and its id, unless
-    it has adopted the disk id of its origin."""
+    """The volume's permanent id, which also appears in the names of sockets: `3f9a1c2e77b04d15-12`.
+    It consists of the cluster's prefix and the volume's id, unless a restored or mirrored volume
+    has adopted the disk id of its origin."""
     flatten_done: int
     """Completed parts of a running flatten. Listings leave it 0."""
     flatten_total: int
@@ -802,8 +820,8 @@ class VolumeInfo:
     owner: Owner | None
     """The VM, claim or mapping that it belongs to."""
     parent: str
-    """The `volume@snapshot` that it shares data with, as that is called now, or empty. A clone of a
-    live volume names no snapshot. What is deleted appears as `id:N`."""
+    """For a clone, the current name of the `volume@snapshot` that it shares data with; otherwise
+    empty. A clone of a live volume names only the volume. A deleted source appears as `id:N`."""
     parent_snapshot_id: int | None
     """The id of that snapshot."""
     parent_volume_id: int | None
@@ -823,8 +841,8 @@ class VolumeInfo:
     tenant: str
     """Its tenant; empty if it has none."""
     trash_hours: int | None
-    """For how long the trash keeps it, if that differs from the cluster's time. Not in listings.
-    """
+    """How many hours the trash keeps the volume after its deletion, if that differs from the
+    cluster's setting. Listings leave it out."""
 
 
 @dataclass(frozen=True, kw_only=True)
