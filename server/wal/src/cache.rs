@@ -22,8 +22,8 @@ const COPIED_BELOW_BYTES: usize = 4096;
 /// What to cache for a payload.
 ///
 /// A payload is usually a slice of a connection's receive buffer, and keeps that whole buffer
-/// allocated. The cache counts only payload bytes, so on a quiet connection thousands of small
-/// entries would each hold a buffer that is otherwise full of heartbeats or read requests.
+/// allocated. The cache counts only payload bytes, so if a guest mostly reads, thousands of small
+/// writes would each hold a buffer that is otherwise full of read requests.
 pub(super) fn to_cached(payload: &Bytes) -> Bytes {
     if payload.len() < COPIED_BELOW_BYTES {
         Bytes::copy_from_slice(payload)
