@@ -3,8 +3,8 @@
 
 use crate::access::rows::VolumeAccessRow;
 use crate::layers::gc;
+use crate::pool_moves::hydration::cancel_hydration;
 use crate::pool_moves::rows::{MovePinRow, MoveTargetRow, PoolMoveRow, SnapshotCopyRow};
-use crate::pool_moves::steps;
 use crate::row::Counter;
 use crate::service_tasks::rows::ServiceTaskRow;
 use crate::snapshots::clones;
@@ -73,7 +73,7 @@ pub(crate) fn task_ends(
     now_unix_ms: u64,
 ) -> Step<()> {
     let Some((volume, row)) = pool_moves::of_task(tx, id, task)? else { return Ok(()) };
-    steps::cancel_hydration(tx, &row, now_unix_ms)?;
+    cancel_hydration(tx, &row, now_unix_ms)?;
     forget(tx, volume, &row)?;
     unpin(tx, row.copying)?;
     unpin(tx, row.base)?;

@@ -12,6 +12,7 @@ pub mod cleanup;
 pub mod commands;
 pub mod failure;
 pub mod hooks;
+mod hydration;
 pub mod progress;
 pub mod refusal;
 pub mod rows;

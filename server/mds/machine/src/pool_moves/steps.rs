@@ -14,6 +14,7 @@ use crate::layers::rows::{LayerRow, ParentRef};
 use crate::outcome::CommandOutcome;
 use crate::pool_moves::cleanup::{empty_head, pin, unpin};
 use crate::pool_moves::failure::fail;
+use crate::pool_moves::hydration::{Hydration, hydration};
 use crate::pool_moves::rows::{PoolMoveRow, SnapshotCopyRow};
 use crate::pool_moves::switch::WORKER_EPOCH_MAX;
 use crate::pool_moves::templates::Foundation;
@@ -26,8 +27,8 @@ use crate::snapshots::commands::NewSnapshot;
 use crate::snapshots::rows::{Consistency, SnapshotNameRow, SnapshotRow, SnapshotState};
 use crate::tx::Tx;
 use crate::volumes::rows::VolumeRow;
-use crate::{Step, attach, layers, service_tasks, snapshots, volumes};
-use ogee_common::id::{AttachEpoch, LayerId, VolumeId, VolumeSnapshotId};
+use crate::{Step, attach, layers, service_tasks, snapshots};
+use ogee_common::id::{AttachEpoch, VolumeId, VolumeSnapshotId};
 use ogee_common::sim;
 use ogee_common::sim::InjectedBug;
 use ogee_proto::Work;
@@ -85,37 +86,6 @@ pub(super) fn advance(tx: &mut Tx<'_>, report: &Advance, now_unix_ms: u64) -> St
         hydrate_source(tx, &row, now_unix_ms)?;
     }
     Ok(CommandOutcome::Done)
-}
-
-/// The hydrate task that a move needs before it can copy its current snapshot.
-struct Hydration {
-    layer: LayerId,
-    repository: String,
-    /// The task's idempotency key, through which the move finds it again.
-    key: [u8; 16],
-}
-
-fn hydration(tx: &Tx<'_>, row: &PoolMoveRow) -> Step<Option<Hydration>> {
-    // Check only snapshots. A head layer that the move has not seen yet is always copied through a
-    // snapshot first.
-    let Some(copying) = row.copying else { return Ok(None) };
-    let Some(snapshot) = tx.get::<SnapshotRow>(&copying)? else { return Ok(None) };
-    let Some((layer, backup)) = volumes::backup_below(tx, snapshot.layer)? else { return Ok(None) };
-    let ids = ((u128::from(row.task.0) << 64) | u128::from(layer.0)).to_le_bytes();
-    // Users can choose task keys too. Mixing in the backup's root keeps an outsider from guessing
-    // this key and taking it first.
-    let key = std::array::from_fn(|at| ids[at] ^ backup.root[at]);
-    Ok(Some(Hydration { layer, repository: backup.repository, key }))
-}
-
-/// Cancels the hydrate task that the move has started, if there is one.
-pub(super) fn cancel_hydration(tx: &mut Tx<'_>, row: &PoolMoveRow, now_unix_ms: u64) -> Step<()> {
-    if let Some(Hydration { key, .. }) = hydration(tx, row)?
-        && let Some(ServiceTaskKeyRow(task)) = tx.get(&key)?
-    {
-        service_tasks::commands::cancel(tx, task, now_unix_ms)?;
-    }
-    Ok(())
 }
 
 /// Starts a hydrate task if the snapshot being copied still depends on a backup. A move's worker
