@@ -36,7 +36,7 @@ pub(crate) enum LeaderEvent<'a, C> {
     /// The core has refused to reserve slots.
     Refused(RaftError),
     /// Fill all unused slots with blank entries, so that the log becomes as long as openraft's core
-    /// believes it is.
+    /// assumes it is.
     Close,
     /// Like `Close`, and acknowledgements of all entries so far must reach the core without delay.
     SyncCore,

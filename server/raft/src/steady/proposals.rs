@@ -47,7 +47,7 @@ struct ProposalState {
 
 impl ProposalState {
     /// Fails after any earlier failure, because reserved slots may then be missing from the log
-    /// although openraft's core believes that they were appended.
+    /// although openraft's core assumes that they were appended.
     fn health(&self) -> io::Result<()> {
         self.failure.clone().map_or(Ok(()), |failure| Err(io::Error::other(failure)))
     }
@@ -248,7 +248,7 @@ impl Proposals {
         self.step(&mut self.state.lock(), LeaderEvent::Refused(error));
     }
 
-    /// Fills all open slots, so that the log is as long as openraft's core believes it is. Fails if
+    /// Fills all open slots, so that the log is as long as openraft's core assumes it is. Fails if
     /// they could not be written.
     pub(crate) fn close(self: &Arc<Self>) -> io::Result<()> {
         let mut state = self.state.lock();

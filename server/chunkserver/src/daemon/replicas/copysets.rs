@@ -108,7 +108,7 @@ struct Replicas {
     ready: HashSet<CopysetId>,
     /// Replicas that are on the disk but could not be opened.
     broken: BTreeMap<CopysetId, BrokenReplica>,
-    /// Replicas that the MDS believes to be on this disk, but that are missing.
+    /// Replicas that the MDS expects to be on this disk, but that are missing.
     lost: HashMap<CopysetId, ReplicaId>,
     /// Copysets whose replica is being deleted, or is being reopened under a new id for a salvage.
     dropping: HashSet<CopysetId>,
