@@ -58,7 +58,13 @@ fn a_deleted_template_serves_its_clone_and_is_freed_by_a_flatten() -> Result<()>
         Ok((cluster.json(&["status"])?["tasks"] == 0).then_some(()))
     })?;
     assert_eq!([cluster.checksum("k")?, cluster.checksum("k@s")?], [content.clone(), content]);
-    let said = run(&cluster, "trash keep k --hours 0; snapshot rollback k@s")?;
+
+    cluster.stop("mds-1")?;
+    let config = cluster.path("cluster/mds-1/mds.toml");
+    let text = std::fs::read_to_string(&config)?;
+    std::fs::write(&config, text.replace("trash_hours = 24", "trash_hours = 0"))?;
+    cluster.revive()?;
+    let said = run(&cluster, "snapshot rollback k@s")?;
     ensure!(said.contains("you cannot undo this"), "{said}");
     cluster.shut_down()
 }
