@@ -181,7 +181,7 @@ def test_mirror_that_fails_over_and_back(rig):
             west(f"mirror promote {volume}")
             write = disk.start_write("stale")
             assert west(f"volume verify --sha256 {volume}")["sha256"] == ogee(f"volume verify --sha256 {volume}")["sha256"]
-        assert attempt(f"nvme create {volume}").returncode != 0, "a passive gateway was exported"
+        assert attempt(f"nvme create {volume}").returncode != 0, "a secondary was exported"
         ogee(f"mirror sync {volume}")
         west(f"mirror demote {volume}")
         ogee(f"mirror promote {volume}")
