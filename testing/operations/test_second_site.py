@@ -1,8 +1,8 @@
 """PostgreSQL on two volumes fails over to a second site and back.
 
 Each site has three hosts from `ogee setup`, with TLS and no edited file. Only port 7400 is open
-between the sites. The tables are on one volume and their log on the other. `--syncs` is the
-number of syncs. Each has a rehearsal, a lost host, a planned failover and a forced one.
+between the sites. The tables are on one volume and their log on the other. `--rounds` is the
+number of rounds. Each has a rehearsal, a lost host, a planned failover and a forced one.
 """
 
 import contextlib
@@ -269,7 +269,7 @@ def test_postgresql_fails_over_and_back(pytestconfig):
     berlin.ogee("policy create db --mirror-to paris --folder db --together --mirror-every 10s")
     paris.wait_until("secondary", "ok")
     say("the first copy has arrived")
-    for _ in range(pytestconfig.getoption("syncs")):
+    for _ in range(pytestconfig.getoption("rounds")):
         rehearse(database, paris)
         lose_workers(database, berlin, paris)
         database = fail_over(database, berlin, paris)
