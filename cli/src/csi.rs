@@ -176,7 +176,7 @@ pub(crate) async fn run(context: &Context, command: CsiCommand) -> Result<()> {
             let cluster = context.cluster()?;
             let who = member(context)?;
             if enroll.is_some() && !who.enrolls_nodes() {
-                return needs(&who, "csi secret NAME --tenant TENANT");
+                return needs(&who, "daemon csi secret NAME --tenant TENANT");
             }
             if !matches!(who.role, Role::Operator | Role::Admin) {
                 return needs(&who, "access invite operator NAME");

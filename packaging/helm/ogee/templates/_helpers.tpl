@@ -19,12 +19,12 @@ securityContext:
 {{/* They do not depend on the Ogee cluster, because a restart would not bring that back. */}}
 {{- define "ogee.probes" -}}
 startupProbe:
-  exec: {command: [ogee, csi, probe, --csi-endpoint=/csi/csi.sock]}
+  exec: {command: [ogee, daemon, csi, probe, --csi-endpoint=/csi/csi.sock]}
   periodSeconds: 3
   timeoutSeconds: 15
   failureThreshold: 40
 livenessProbe:
-  exec: {command: [ogee, csi, probe, --csi-endpoint=/csi/csi.sock]}
+  exec: {command: [ogee, daemon, csi, probe, --csi-endpoint=/csi/csi.sock]}
   periodSeconds: 30
   timeoutSeconds: 15
   failureThreshold: 4

@@ -35,6 +35,7 @@ spec:
         - name: ogee
           {{- include "ogee.image" . | nindent 10 }}
           args:
+            - daemon
             - csi
             - controller
             - --csi-endpoint=/csi/csi.sock

@@ -23,7 +23,7 @@ spec:
       initContainers:
         - name: enroll
           {{- include "ogee.image" . | nindent 10 }}
-          args: [csi, enroll, $(NODE), --out=/var/lib/ogee-csi/tls]
+          args: [daemon, csi, enroll, $(NODE), --out=/var/lib/ogee-csi/tls]
           env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
           {{- include "ogee.confined" . | nindent 10 }}
           volumeMounts: [{name: state, mountPath: /var/lib/ogee-csi}]
@@ -39,6 +39,7 @@ spec:
         - name: ogee
           {{- include "ogee.image" . | nindent 10 }}
           args:
+            - daemon
             - csi
             - node
             - --csi-endpoint=/csi/csi.sock
