@@ -96,7 +96,7 @@ pub(crate) struct SourceArgs {
     /// Erase what is on the device, unless it is in use or the cluster still needs it
     #[arg(long)]
     wipe: bool,
-    /// Divide a drive among this many chunkservers, because one uses only one core. By default an
+    /// Divide a drive among this many chunkservers, because each uses only one core. By default an
     /// NVMe drive gets up to 4, depending on the host's cores and memory, and any other drive gets
     /// 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16))]

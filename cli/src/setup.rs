@@ -69,7 +69,7 @@ pub(crate) struct SetupArgs {
     /// Erase what is on these devices, unless one is in use or a cluster still needs it
     #[arg(long, requires = "disks")]
     wipe: bool,
-    /// Divide a drive among this many chunkservers, because one uses only one core. By default an
+    /// Divide a drive among this many chunkservers, because each uses only one core. By default an
     /// NVMe drive gets up to 4, depending on the host's cores and memory, and any other drive gets
     /// 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=16))]
