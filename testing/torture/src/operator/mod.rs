@@ -209,7 +209,11 @@ impl Operator {
         let done = self.cluster.ogee(&words)?;
         let line = done.stderr.lines().last().unwrap_or_default();
         self.history.push(format!("ogee {}: {} {line}", arguments.join(" "), done.code));
+        // A command or an option that does not exist must not pass for an expected refusal.
+        let is_misspelt =
+            line.contains("there is no command") || line.contains("unexpected argument");
         let done = match done.code {
+            2 if is_misspelt => bail!("ogee {}: {line}", arguments.join(" ")),
             0 => (Some(true), serde_json::from_str(&done.stdout).context("an answer")?),
             // Usage, not found, conflict, over a quota, denied: refused.
             2..=4 | 6 | 10 => (Some(false), Value::Null),

@@ -585,7 +585,7 @@ impl Operator {
 
     /// If one of the two cannot go back, neither does.
     async fn rollback_two(&mut self) -> Result<()> {
-        let mut text = "rollback".to_owned();
+        let mut text = "snapshot rollback".to_owned();
         let mut possible = std::collections::BTreeMap::new();
         for _ in 0..2 {
             let path = self.volume();
