@@ -13,6 +13,9 @@ if [ $# -eq 0 ]; then
     set -- "${all[@]}"
 fi
 [ $# -gt 0 ] || { echo "fuzz: no targets found in testing/fuzz/src/lib.rs" >&2; exit 1; }
+# That package is its own workspace. Without our versions, cargo would combine the pinned openraft
+# with newer releases of its companion crates.
+cp ../../Cargo.lock libfuzzer/Cargo.lock
 for name in "$@"; do
     found=$CARGO_TARGET_DIR/corpus/$name
     mkdir -p "$found" "corpus/$name"
