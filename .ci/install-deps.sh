@@ -74,7 +74,7 @@ case ${1:-system} in
     rig) needed=("${demo[@]}" "${pytest[@]}" "${rig[@]}") ;;
     libvirt) needed=("${demo[@]}" "${pytest[@]}" "${rig[@]}" "${ceph[@]}") ;;
     nvme) needed=("${demo[@]}" "${pytest[@]}" "${nvme[@]}") ;;
-    image) needed=(mmdebstrap:mmdebstrap umoci:umoci) ;;
+    image) needed=(mmdebstrap:mmdebstrap umoci:umoci python3-yaml:) ;;
     release)
         grep -qx VERSION_CODENAME=bookworm /etc/os-release ||
             die "a release is built on Debian 12; use a container, or: make install install-units"

@@ -6,10 +6,13 @@ Hosts are containers of Debian 13, also for the RPM. The tools stay in ~/.cache/
 import json
 import os
 import platform
+import re
+import shlex
 import shutil
 from pathlib import Path
 
 import pytest
+import yaml
 
 from harness import ROOT, debian
 from harness.commands import run, succeeds
@@ -168,9 +171,28 @@ def test_image():
             type ogee-on-host e2fsck mkfs.ext4 mkfs.xfs mount nsenter resize2fs xfs_growfs'""")
 
 
-def test_chart():
+def commands_of_chart():
+    """The arguments with which the chart's containers and their probes run `ogee`."""
     rendered = run(f"{TOOLS}/bin/helm template {DIST}/*.tgz --set sidecars.registry=localhost")
-    assert f'image: "{image_name()}"' in rendered
+    workloads = [it for it in yaml.safe_load_all(rendered) if "template" in it.get("spec", {})]
+    for pod in (workload["spec"]["template"]["spec"] for workload in workloads):
+        for container in pod.get("initContainers", []) + pod["containers"]:
+            if container["image"] != image_name() or "command" in container:
+                continue
+            yield container["args"]
+            for probe in ("startupProbe", "livenessProbe"):
+                if probe in container:
+                    yield container[probe]["exec"]["command"][1:]
+
+
+def test_chart_runs_commands_that_the_released_program_has():
+    commands = list(commands_of_chart())
+    assert {"enroll", "node", "controller", "probe"} <= {word for it in commands for word in it}
+    variables = {"NODE": "node1", "OGEE_MDS": "10.0.0.1:7000"}
+    for arguments in commands:
+        line = re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], shlex.join(arguments))
+        # Arguments are parsed in order, so a wrong one is reported before --help takes effect.
+        run(f"shared/bin/ogee {line} --help")
 
 
 def test_sbom():
