@@ -1,21 +1,24 @@
 //! `ogee host maintenance`: prepares a host for being stopped, and returns it to service.
 
 use super::hosts::{self, time_left};
-use super::ok_to_stop::SkippedChecks;
+use super::ok_to_stop::{RETRY_INTERVAL, SkippedChecks};
 use crate::output::counted;
 use crate::{Context, Result};
 use clap::Subcommand;
 use ogee_cli_support::fail::{self, ErrorContext};
 use ogee_cli_support::work::Poller;
-use ogee_client::MdsClient;
+use ogee_client::{MdsCallError, MdsClient};
 use ogee_common::clock::now;
-use ogee_proto::mds as m;
+use ogee_proto::{MdsErrorKind, mds as m};
 use ogee_reports::hosts::HostView;
 use std::time::Duration;
 
 /// If no leader has moved for this long, the remaining ones have nowhere to go. The MDS retries a
 /// failed transfer after 20 s.
 const TIME_LIMIT: Duration = Duration::from_secs(45);
+/// How long a refused start is repeated. The MDS relies on a client only after 6 s of reports, and
+/// on a chunkserver after 10 s, so even a healthy cluster refuses just after one has appeared.
+const SETTLE_LIMIT: Duration = Duration::from_secs(15);
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -114,11 +117,15 @@ async fn start(
     mds: &MdsClient,
     request: m::BeginMaintenanceRequest,
 ) -> Result<()> {
-    let skip = request.skip.clone();
-    let mut host = mds.begin_maintenance(request).await.context("start the maintenance")?;
+    let stop = m::CheckStopRequest {
+        hosts: vec![request.host.clone()],
+        skip: request.skip.clone(),
+        ..Default::default()
+    };
+    let mut host = begin(context, mds, request, &stop).await.context("start the maintenance")?;
     let mut verdict = "";
     if host.chunkservers_up > 0 {
-        host = wait_until_idle(context, mds, host, skip).await?;
+        host = wait_until_idle(context, mds, host, stop).await?;
         verdict = ", and may stop now";
     }
     if host.attached_volumes > 0 {
@@ -139,16 +146,45 @@ async fn start(
     )
 }
 
+/// Begins the maintenance. After a refusal, tries again for [`SETTLE_LIMIT`] unless waiting cannot
+/// help. The MDS makes all of its checks at each attempt.
+async fn begin(
+    context: &Context,
+    mds: &MdsClient,
+    request: m::BeginMaintenanceRequest,
+    stop: &m::CheckStopRequest,
+) -> Result<m::StorageHost, MdsCallError> {
+    let refusal = match mds.begin_maintenance(request.clone()).await {
+        Err(error) if error.kind == MdsErrorKind::InUse => error,
+        result => return result,
+    };
+    // The refusal is only text, so ask which checks fail.
+    let reply = mds.check_stop(stop.clone()).await?;
+    if reply.is_final() {
+        return Err(refusal);
+    }
+    if !reply.objections.is_empty() {
+        context.out.warn(&format!("waiting, because {}", reply.objections.join("; ")));
+    }
+    let deadline = now() + SETTLE_LIMIT;
+    loop {
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        match mds.begin_maintenance(request.clone()).await {
+            Err(error) if error.kind == MdsErrorKind::InUse && now() < deadline => {}
+            result => return result,
+        }
+    }
+}
+
 /// Waits until the leaders have left the host, and checks again that it may stop. The check is
 /// repeated, because a new MDS leader needs time before it can agree.
 async fn wait_until_idle(
     context: &Context,
     mds: &MdsClient,
     mut host: m::StorageHost,
-    skip: Vec<i32>,
+    stop: m::CheckStopRequest,
 ) -> Result<m::StorageHost> {
     let name = host.name.clone();
-    let stop = m::CheckStopRequest { hosts: vec![name.clone()], skip, ..Default::default() };
     let nodes = mds.list_mds_nodes().await.context("list the MDS nodes")?.nodes;
     let mds_can_move = nodes
         .iter()

@@ -2,6 +2,7 @@
 //! in `vm-tests`.
 
 use anyhow::{Result, ensure};
+use ogee_common::limits::CLIENT_REPORT_INTERVAL;
 use ogee_proto::mds::TakeVolumeRequest;
 use ogee_test_support::wait;
 use ogee_testkit::cluster::Cluster;
@@ -105,6 +106,27 @@ fn a_normal_migration_logs_no_warning() -> Result<()> {
     destination.write(2)?;
     a.wait_for(&cluster, "state", "fenced")?;
     cluster.logs().check()?;
+    close(&cluster, &a, source)?;
+    close(&cluster, &b, destination)?;
+    a.stop()?;
+    b.stop()?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn a_maintenance_can_start_just_after_a_migration() -> Result<()> {
+    let cluster = Cluster::start("nbd-service", 1, 1)?;
+    cluster.ok(&["volume", "create", "vm", "--size", "16M"])?;
+    let mut a = HostDaemon::start(&cluster, "nbd-service-a")?;
+    let mut b = HostDaemon::start(&cluster, "nbd-service-b")?;
+    let source = open(&cluster, &a, "attach vm")?;
+    let mut destination = open(&cluster, &b, "attach vm --incoming")?;
+    // The guest's memory is copied, while the destination sends its first reports.
+    std::thread::sleep(2 * CLIENT_REPORT_INTERVAL);
+    destination.write(1)?;
+    cluster.ok(&["host", "maintenance", "start", "dev-1", "--skip=redundancy,replicas,mds"])?;
+    cluster.ok(&["host", "maintenance", "end", "dev-1"])?;
     close(&cluster, &a, source)?;
     close(&cluster, &b, destination)?;
     a.stop()?;
