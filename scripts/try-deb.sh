@@ -218,6 +218,14 @@ try_hosts() {
 	in_host 3 systemctl is-active ogee-chunkserver@disk1
 	in_host 3 ogee disk ls | grep '10.0.0.3:7101 *up '
 
+	say "a chunkserver that hangs is replaced, and leaves no failed unit"
+	in_host 3 systemctl kill --signal=SIGSTOP ogee-chunkserver@disk1
+	within 60 3 "ogee disk ls | grep '10.0.0.3:7101 *down '"
+	in_host 3 bash -c 'mkdir /var/next-disk /srv/disk2 && mount --bind /var/next-disk /srv/disk2'
+	dead=$(in_host 3 ogee disk ls | awk '$2 == "10.0.0.3:7101" { print $1 }')
+	type_in 3 "ogee disk replace $dead /srv/disk2"
+	within 30 3 "systemctl is-active ogee-chunkserver@disk1 | grep -x inactive"
+
 	say "the package is removed and purged"
 	in_host 3 bash -c 'apt-get -y remove ogee && apt-get -y purge ogee' >"$dir/purge.log" 2>&1 ||
 		die "see $dir/purge.log"

@@ -720,8 +720,6 @@ impl<'a> HostDisks<'a> {
             let _ = systemctl("kill --signal=SIGKILL", &unit);
         } else {
             systemctl("disable --now", &unit)?;
-            // This fails unless systemd lists the unit as failed.
-            let _ = systemctl("reset-failed", &unit);
         }
         if let Some(at) = local.mount_point().filter(|_| !keep_mounted) {
             self.unmount(at).await?;

@@ -364,8 +364,6 @@ pub async fn remove_disk(root: &Path, dir: &Path) -> Result<PathBuf> {
         )
         .await?;
         systemctl("disable --now", &unit)?;
-        // This fails unless systemd lists the unit as failed.
-        let _ = systemctl("reset-failed", &unit);
     } else if cluster::listener_at(&config.listen).is_some() {
         return Err(fail::conflict(
             "its chunkserver runs without systemd; first stop it, if `ogee cluster ok-to-stop ID` \
