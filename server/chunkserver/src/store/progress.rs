@@ -77,7 +77,9 @@ impl CopyProgress {
             .saturating_add(planned_bytes - fetched_bytes);
         let micros = clock::micros(self.began?.0.elapsed());
         let left_seconds = scale(micros, left_bytes, self.copied_bytes).div_ceil(1_000_000);
-        Some(mds::CopyProgress { copied_bytes: self.copied_bytes, left_bytes, left_seconds })
+        let elapsed_ms = if left_bytes == 0 { 0 } else { micros / 1000 };
+        let copied_bytes = self.copied_bytes;
+        Some(mds::CopyProgress { copied_bytes, left_bytes, left_seconds, elapsed_ms })
     }
 }
 
@@ -93,14 +95,14 @@ mod tests {
         progress.plan(250, 200);
         progress.advance(100);
         tokio::time::advance(Duration::from_secs(2)).await;
-        let shown = |copied_bytes, left_bytes, left_seconds| {
-            Some(mds::CopyProgress { copied_bytes, left_bytes, left_seconds })
+        let shown = |copied_bytes, left_bytes, left_seconds, elapsed_ms| {
+            Some(mds::CopyProgress { copied_bytes, left_bytes, left_seconds, elapsed_ms })
         };
-        assert_eq!(progress.report(), shown(100, 700, 14));
+        assert_eq!(progress.report(), shown(100, 700, 14, 2000));
         progress.end();
-        assert_eq!((progress.begin(8), progress.report()), (7, shown(100, 0, 0)));
+        assert_eq!((progress.begin(8), progress.report()), (7, shown(100, 0, 0, 0)));
         progress.end();
         tokio::time::advance(2 * PAUSE_MAX).await;
-        assert_eq!((progress.begin(9), progress.report()), (9, shown(0, 0, 0)));
+        assert_eq!((progress.begin(9), progress.report()), (9, shown(0, 0, 0, 0)));
     }
 }

@@ -408,6 +408,7 @@ impl Moves {
         (copy.left_bytes > 0 && self.live.is_up(to)).then(|| mds::Move {
             copyset: id.0,
             to: to.0,
+            started_unix_ms: clock::unix_ms().saturating_sub(copy.elapsed_ms),
             state: mds::MoveState::CatchingUp.into(),
             applied: self.live.applied(id, to),
             leader_applied: self.live.applied(id, self.live.leader(id).chunkserver),

@@ -89,6 +89,10 @@ async fn a_catch_up_shows_its_progress_and_its_replica_can_be_the_survivor() -> 
         let shown = &cluster.json(&["cluster", "moves"])?["moves"][0];
         Ok((shown["copied_bytes"] == 5 * MIB && shown["bytes"] == 9 * MIB).then_some(()))
     })?;
+    wait::for_value("its age", || {
+        let seconds = cluster.json(&["cluster", "moves"])?["moves"][0]["seconds"].as_u64();
+        Ok(seconds.filter(|seconds| *seconds > 0))
+    })?;
     wait::for_value("the status", || {
         Ok(cluster.ogee(&["status"])?.stdout.contains("4 MiB left").then_some(()))
     })?;
