@@ -23,8 +23,8 @@ pub(crate) struct Guest {
     pub owner: Owner,
     /// The host's boot id when the VM started.
     pub host_boot: String,
-    /// The [`process::mark`] of the VM's QEMU, once that has connected. Only a QEMU started by
-    /// libvirt can be recognised.
+    /// The [`process::mark`] of the VM's QEMU, once that has connected. A QEMU is recognised only
+    /// if its `-uuid` argument is the owner's id, whether or not libvirt has started it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process: Option<String>,
     /// See [`super::protocol::Attach::pid_file`].
