@@ -13,6 +13,8 @@ use serde_json::Value;
 const KILLS: u32 = 2;
 /// After this many seconds, the kernel resends a request that a dead server had taken.
 const RESEND: &str = "--timeout 15";
+/// Succeeds if the kernel splits long discards, which could otherwise time out forever.
+const DISCARDS_ARE_SHORT: &str = "grep -qx 268435456 /sys/block/nbd0/queue/discard_max_bytes";
 
 struct Guest(Uml);
 
@@ -89,6 +91,7 @@ fn a_mapped_volume_outlives_its_server_and_its_supervisor_and_is_mapped_again_fr
     );
     let seen = guest.0.run_ok("cat /sys/block/nbd0/size /sys/block/nbd0/backend")?;
     ensure!(seen == "131072\nogee:disk", "{seen}");
+    guest.0.run_ok(DISCARDS_ARE_SHORT)?;
     let made = guest.0.run("mkfs.ext4 -q /dev/nbd0 && mount -t ext4 /dev/nbd0 /mnt")?;
     ensure!(made.code == 0, "{made:?}");
     let output = guest.refused("volume unmap disk", 4)?;
@@ -97,6 +100,7 @@ fn a_mapped_volume_outlives_its_server_and_its_supervisor_and_is_mapped_again_fr
     let hammer = under_kills(&mut guest)?;
     guest.ogee("volume resize disk --size 128M")?;
     guest.0.wait_until("grep -qx 262144 /sys/block/nbd0/size")?;
+    guest.0.wait_until(DISCARDS_ARE_SHORT)?;
     guest.0.run_ok("dd if=/dev/zero of=/dev/nbd0 bs=1M seek=127 count=1 oflag=direct")?;
     hammer.stop(&mut guest.0)?;
     hammer.verify(&mut guest.0)?;

@@ -1,14 +1,19 @@
 //! Reads the state of an NBD device from `/sys` and `/proc`: whether it is attached, its backend,
 //! and its users.
 //!
-//! Sources: sysfs-block, `drivers/block/nbd.c` (`pid`, `backend`), proc(5). This module only reads.
-//! It misses a use that starts after the check, so `unmap` also opens the device exclusively, which
-//! excludes mounts and swap.
+//! Sources: sysfs-block, `drivers/block/nbd.c` (`pid`, `backend`), proc(5). This module changes
+//! nothing but the size limit of discards. It misses a use that starts after the check, so `unmap`
+//! also opens the device exclusively, which excludes mounts and swap.
 
 use crate::error::{OnFile, Result};
 use std::collections::BTreeSet;
 use std::fs::DirEntry;
 use std::path::{Path, PathBuf};
+
+/// The longest discard that the kernel may send. The client sends the requests for all chunks of
+/// such a range at once, so discards finish roughly in order. Discards of the kernel's default of
+/// 4 GiB take turns instead, and on a slow cluster they could all time out again and again.
+const DISCARD_BYTES_MAX: u64 = 256 << 20;
 
 /// The path of a device.
 pub fn device_path(index: u32) -> PathBuf {
@@ -78,6 +83,16 @@ impl System {
     /// The logical block size of an attached device.
     pub(crate) fn block_bytes(&self, index: u32) -> Option<u64> {
         read(&self.block(index).join("queue/logical_block_size")).trim().parse().ok()
+    }
+
+    /// Lowers the device's limit for one discard to [`DISCARD_BYTES_MAX`]. The kernel may wait for
+    /// the requests in flight before it changes a limit, so the device must have its connections.
+    pub(crate) fn limit_discards(&self, index: u32) -> Result<()> {
+        let path = self.block(index).join("queue/discard_max_bytes");
+        if read(&path).trim().parse::<u64>().is_ok_and(|bytes| bytes <= DISCARD_BYTES_MAX) {
+            return Ok(());
+        }
+        std::fs::write(&path, DISCARD_BYTES_MAX.to_string()).on_file("write", &path)
     }
 
     /// Reads the device's `stat` (the kernel's `Documentation/block/stat.rst`).

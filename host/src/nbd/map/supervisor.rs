@@ -13,7 +13,8 @@
 //! `--timeout`. The new server attaches with a higher attach epoch before it serves, so the
 //! copysets reject late writes of the dead one. If only the connection died, the server cancels its
 //! writes before their retries start (`WriteOrder`, `nbd/src/transmission.rs`). So each write is
-//! applied once, or twice with no newer write in between.
+//! applied once, or twice with no newer write in between. A resent request starts from the
+//! beginning, so requests must be short: the kernel gets no WRITE_ZEROES, and a limit for discards.
 //!
 //! Invariants: a lock ensures one supervisor per mapping. A socket is live only if the kernel
 //! accepted it and it has not hung up. The supervisor holds its own descriptors only to detect
@@ -189,6 +190,8 @@ impl Supervisor<'_> {
         let options = self.attach_options(size_and_flags, None, &backend);
         let index = self.kernel.connect(&options, &fds).map_err(HostError::Kernel)?;
         self.live = sockets;
+        // The device works without the limit, and `watch` tries again and logs a failure.
+        let _ = self.system.limit_discards(index);
         Ok((index, size_and_flags.size_bytes))
     }
 
@@ -221,6 +224,8 @@ impl Supervisor<'_> {
     /// Restarts the server and replaces dead connections until stopped or detached.
     fn watch(&mut self, index: u32, mut size_bytes: u64) -> Result<SupervisorExit> {
         let mut backoff = Backoff::new(START_PAUSE_MIN, START_PAUSE_MAX);
+        // Older kernels, such as Linux 6.1, reset the limit for discards when the size changes.
+        let mut limited_at_size = None;
         loop {
             let wait = if self.server.is_none() {
                 // Never steal on a restart: another client may own the volume by now.
@@ -247,6 +252,12 @@ impl Supervisor<'_> {
             } else {
                 None
             };
+            if self.missing() == 0 && limited_at_size != Some(size_bytes) {
+                limited_at_size = Some(size_bytes);
+                if let Err(error) = self.system.limit_discards(index) {
+                    tracing::warn!(target: "controlpath", "long discards may time out: {}", error.chain());
+                }
+            }
             if let Err(error) = self.save(index, size_bytes) {
                 tracing::warn!(target: "controlpath", "{}", error.chain());
             }
