@@ -425,10 +425,18 @@ pub struct MappingOptions {
 }
 
 /// The owner of this host's mappings.
+///
+/// Its id combines the machine id, the firmware's UUID and the host name, because a clone of a host
+/// may share any of them. If one changes, the host needs `--steal` for a volume that it did not
+/// unmap, which is the safe way to be wrong. The certificate would not do: a cluster may have none,
+/// and a host may use one for commands and another at boot.
 pub fn this_host() -> Owner {
     let name = ogee_client::discovery::host_name();
-    let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
-    let id = machine.split_whitespace().next().unwrap_or(&name).to_owned();
+    let [machine, firmware] = ["/etc/machine-id", "/sys/class/dmi/id/product_uuid"].map(|path| {
+        let text = std::fs::read_to_string(path).unwrap_or_default();
+        text.split_whitespace().next().unwrap_or_default().to_owned()
+    });
+    let id = format!("{machine}/{firmware}/{name}");
     Owner { kind: OwnerKind::Mapping, id, name }
 }
 

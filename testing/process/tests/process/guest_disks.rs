@@ -5,8 +5,9 @@ use crate::nbd_migration::Client;
 use anyhow::{Context, Result, bail, ensure};
 use ogee_test_driver::{self as driver, Guest, Ring, VERSION_1, WRITE};
 use ogee_test_support::wait;
-use ogee_testkit::cluster::Cluster;
+use ogee_testkit::cluster::{Cluster, binary};
 use ogee_testkit::nbd::{HostDaemon, NbdServer, client};
+use ogee_testkit::process::{run, tied};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
@@ -479,6 +480,24 @@ fn a_mapping_that_never_got_its_device_holds_nothing() -> Result<()> {
     let cluster = start("gd-unmapped")?;
     NbdServer::start(&cluster, "gd-unmapped", &["nbd", "--mapped"])?.stop()?;
     assert_eq!(cluster.json(&["volume", "show", "nbd"])?["attached"], false);
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
+fn the_volume_of_a_dead_mapping_passes_to_its_host_but_not_to_a_clone() -> Result<()> {
+    let cluster = start("gd-clone")?;
+    NbdServer::start(&cluster, "gd-clone-dead", &["nbd", "--mapped"])?.kill();
+    // The clone has the same machine id. If it gets the volume, it serves until the timeout.
+    let script = r#"hostname ogee-clone && exec timeout 30 "$@""#;
+    let mut clone = tied("unshare");
+    clone.args(["--map-root-user", "--uts", "sh", "-c", script, "sh"]).arg(binary()?);
+    clone.args(["daemon", "nbd", "nbd", "--mapped", "--socket"]).arg(cluster.path("clone.nbd"));
+    clone.envs(cluster.environment());
+    let said = run(clone, "the clone").err().context("the clone is refused")?.to_string();
+    ensure!(said.contains("the mapping on") && said.contains("--steal"), "{said}");
+    // With another socket, the server has no state, as after a reboot.
+    NbdServer::start(&cluster, "gd-clone-rebooted", &["nbd", "--mapped"])?.stop()?;
     cluster.shut_down()
 }
 
