@@ -19,6 +19,7 @@
 
 mod message;
 
+use crate::wire::transmission_flag::SEND_WRITE_ZEROES;
 use message::{Attributes, Request, Response};
 use socket2::{Domain, Protocol, Socket, Type};
 use std::io::{self, Read};
@@ -132,12 +133,13 @@ pub struct Attach<'a> {
     /// Logical and physical block size: 512 to the page size, a power of two.
     pub block_bytes: u64,
     /// The request timeout, after which the kernel drops the connection and resends on another.
-    /// Whole seconds, at least one.
+    /// The server then starts the request again, so one that needs longer never finishes. Whole
+    /// seconds, at least one.
     pub resend_after: Duration,
     /// How long IO waits for a new socket when all are dead. Then it fails and the kernel gives up
     /// the device. Whole seconds.
     pub dead_limit: Duration,
-    /// Transmission flags of the server.
+    /// Transmission flags of the server. The kernel is never offered WRITE_ZEROES.
     pub server_flags: u16,
     /// Identifies the server in `/sys/block/nbdN/backend`. Must match on reconnect (Linux 5.14).
     pub backend: &'a str,
@@ -287,7 +289,9 @@ fn connect_request(family: u16, attach: &Attach<'_>, sockets: &[BorrowedFd<'_>])
     request.u64(SIZE_BYTES, attach.size_bytes);
     request.u64(BLOCK_SIZE_BYTES, attach.block_bytes);
     request.u64(TIMEOUT, attach.resend_after.as_secs());
-    request.u64(SERVER_FLAGS, u64::from(attach.server_flags));
+    // Linux 6.12 would zero up to 4 GiB in one request, which can take longer than the timeout, and
+    // has no setting to lower that limit. Without the flag, it sends zeros as ordinary writes.
+    request.u64(SERVER_FLAGS, u64::from(attach.server_flags & !SEND_WRITE_ZEROES));
     // Do not detach on last close, and do not remove the device on detach.
     request.u64(CLIENT_FLAGS, 0);
     request.u64(DEAD_CONN_TIMEOUT, attach.dead_limit.as_secs());

@@ -41,12 +41,13 @@ fn the_question_for_the_family_is_golden() {
 fn connect_is_golden() {
     let (one, two) = UnixStream::pair().expect("a pair");
     let message = connect_request(0x1c, &attach(), &[one.as_fd(), two.as_fd()]).finish(9);
+    // The server's flags (attribute 5) must lack WRITE_ZEROES, which is 0x40.
     let fixed = "b0000000 1c00 0500 09000000 00000000  01 01 0000
         0800 0100 03000000
         0c00 0200 0000004000000000
         0c00 0300 0002000000000000
         0c00 0400 0a00000000000000
-        0c00 0500 6d0d000000000000
+        0c00 0500 2d0d000000000000
         0c00 0600 0000000000000000
         0c00 0800 100e000000000000
         0d00 0a00 6f6765653a766d31 00000000
