@@ -191,6 +191,24 @@ def test_sealed_secret_survives_restore_mirror_and_export(rig, west):
     copy.start(2, rig.hv2)
 
 
+def backed_up_vm(rig, volume=None):
+    """The name of a stopped VM on hv1, and the options to restore it from its own repository."""
+    name = Vm(rig, "vhost-user", volume).define([rig.hv1]).name
+    repo = f"--repo file:///share/{name}-repo"
+    rig.hv1.run(f"{VM} import {name}; {AS_OPERATOR} backup init {repo}; {VM} backup {name} {repo}")
+    return name, f"{repo} --trust-definition"
+
+
+def test_a_restored_vm_keeps_its_backups_and_its_copy_has_none(rig):
+    hv1, (name, options) = rig.hv1, backed_up_vm(rig)
+    # While the original volumes are in the trash, the restored ones cannot adopt their disk ids.
+    hv1.run(f"{VM} rm {name}; {VM} restore {name} {options}")
+    hv1.run(f"{VM} restore {name} {options} --as {name}-old")
+    hv1.run(f"{VM} restore {name} {options} --replace")
+    reason = hv1.refuses(f"{VM} restore {name}-old {options} --replace")
+    assert "found no backup" in reason and reason.count("ogee backup ls --repo") == 1, reason
+
+
 @with_sealing_guest
 def test_a_policy_freezes_the_guest_if_it_can(rig):
     vm, without_agent = SealedVm(rig).create(rig.hv1), Vm(rig, "vhost-user").define().start(rig.hv1)

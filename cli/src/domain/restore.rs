@@ -22,7 +22,7 @@ use ogee_common::name::{STATE_IN_LABEL, VolumePath};
 use ogee_common::owner::{Owner, OwnerKind};
 use ogee_proto::mds as m;
 use ogee_sdk::Selector;
-use ogee_snapclone::{Asker, Index, NewVolume, Repository, RestoreTarget, Start};
+use ogee_snapclone::{Asker, Index, NewVolume, RepoErrorKind, Repository, RestoreTarget, Start};
 use std::collections::BTreeMap;
 
 /// How many of a VM's older backups are examined for an alternative to a damaged one.
@@ -166,27 +166,73 @@ async fn find_backups(
     mds: &MdsClient,
     args: &RestoreArgs,
 ) -> Result<(Repository, Vec<Index>)> {
-    let wanted = match (&args.backup, state::find(mds, &args.vm.name).await) {
-        (Some(id), _) => id.clone(),
-        (None, Ok((volume, _))) => volume.disk().to_string(),
-        (None, Err(_)) => format!("{}{NAME_SUFFIX}", args.vm.name),
-    };
-    let (repo, named) = args.repo.find(context, &wanted).await.map_err(|e| match e.kind() {
-        ErrorKind::NotFound => e.followed_by("give --backup with an id from: ogee backup ls"),
-        _ => e,
-    })?;
+    let repo = args.repo.open(context).await?;
     let asker = Asker { mds: Some(mds), tenant: None };
-    let backups = backups_beside(&repo, &named, &asker).await?;
-    // If the user chose the backup by id, only warn that it is marked as damaged, because the mark
-    // may be forged or outdated.
-    if args.backup.is_none() {
-        refuse_damaged(&repo, &wanted, &backups, &asker).await?;
-    } else if let Ok(Some(Index { id, volume, .. })) = first_damaged(&repo, &backups).await {
-        context
-            .out
-            .warn(&format!("backup {id} of {volume} is marked as damaged, so this may fail"));
+    if let Some(id) = &args.backup {
+        let named = repo.resolve(id, &asker).await.map_err(repo_failed)?;
+        let backups = backups_beside(&repo, &named, &asker).await?;
+        // The user chose this backup, so only warn that it is marked as damaged, because the mark
+        // may be forged or outdated.
+        if let Ok(Some(Index { id, volume, .. })) = first_damaged(&repo, &backups).await {
+            let warning = format!("backup {id} of {volume} is marked as damaged, so this may fail");
+            context.out.warn(&warning);
+        }
+        return Ok((repo, backups));
     }
+    let newest = match state::find(mds, &args.vm.name).await {
+        Ok((state, _)) => newest_of_present(&repo, &state, &asker).await?,
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            newest_of(&repo, format!("{}{NAME_SUFFIX}", args.vm.name), &asker).await?
+        }
+        Err(error) => return Err(error),
+    };
+    let StateBackup { volume, index } = newest.ok_or_else(|| {
+        fail::not_found("found no backup of this VM; give --backup with an id from: ogee backup ls")
+    })?;
+    let backups = backups_beside(&repo, &index, &asker).await?;
+    refuse_damaged(&repo, &volume, &backups, &asker).await?;
     Ok((repo, backups))
+}
+
+/// The newest backup of a VM's state volume.
+struct StateBackup {
+    /// The name or the disk id under which it was found.
+    volume: String,
+    index: Index,
+}
+
+async fn newest_of(
+    repo: &Repository,
+    volume: String,
+    asker: &Asker<'_>,
+) -> Result<Option<StateBackup>> {
+    let found = repo.resolve(&volume, asker).await;
+    match found {
+        Err(error) if error.kind == RepoErrorKind::NotFound => Ok(None),
+        found => Ok(Some(StateBackup { volume, index: found.map_err(repo_failed)? })),
+    }
+}
+
+/// For the VM that has the volume `state`. If that volume was restored and has no backup of its
+/// own yet, the backups of the volumes that it was restored from count.
+async fn newest_of_present(
+    repo: &Repository,
+    state: &m::Volume,
+    asker: &Asker<'_>,
+) -> Result<Option<StateBackup>> {
+    let vm = state::vm_of(state)?;
+    let mut disks = vec![state.disk()];
+    disks.extend(state.origin.iter().flat_map(m::Origin::disks));
+    for disk in disks {
+        let Some(found) = newest_of(repo, disk.to_string(), asker).await? else { continue };
+        let Index { disk, settings, snapshot_unix_ms, .. } = &found.index;
+        // A copy that was made with --as descends from the volumes of another VM. An original that
+        // was backed up after the restore has lived on, and its data has diverged from this VM's.
+        let is_its = settings.owner().is_some_and(|owner| owner.is(&vm))
+            && (*disk == state.native_disk() || *snapshot_unix_ms <= state.created_unix_ms);
+        return Ok(is_its.then_some(found));
+    }
+    Ok(None)
 }
 
 async fn first_damaged<'a>(repo: &Repository, backups: &'a [Index]) -> Result<Option<&'a Index>> {
