@@ -209,6 +209,14 @@ def test_a_restored_vm_keeps_its_backups_and_its_copy_has_none(rig):
     assert "found no backup" in reason and reason.count("ogee backup ls --repo") == 1, reason
 
 
+def test_a_restore_overwrites_only_the_vm_that_it_names(rig):
+    hv1, (name, options) = rig.hv1, backed_up_vm(rig)
+    backup = rig.storage.ogee(f"backup ls --repo file:///share/{name}-repo")[0]["backup"]
+    replace = f"{options} --replace --backup {backup}"
+    assert f"now called {name};" in hv1.refuses(f"{VM} restore another {replace}")
+    hv1.run(f"{VM} restore {name} {replace}")
+
+
 @with_sealing_guest
 def test_a_policy_freezes_the_guest_if_it_can(rig):
     vm, without_agent = SealedVm(rig).create(rig.hv1), Vm(rig, "vhost-user").define().start(rig.hv1)

@@ -120,6 +120,7 @@ pub(super) async fn restore(context: &Context, mut args: RestoreArgs) -> Result<
     for index in &backups {
         steps.push(plan(mds, index, &original, &args).await?);
     }
+    refuse_other_vm(&steps, &args.vm.name)?;
     let volumes = restore_volumes(context, &args, &repo, backups.iter().zip(steps)).await;
     let volumes = volumes.map_err(complete).map_err(|error| match args.replace {
         true => error.followed_by("do not start the VM before this command has succeeded"),
@@ -340,6 +341,28 @@ async fn plan(mds: &MdsClient, index: &Index, vm: &Owner, args: &RestoreArgs) ->
         ))),
         _ => Err(fail::conflict(format!("{} exists; choose a name with --as NAME", volume.path))),
     }
+}
+
+/// Fails if the steps would overwrite a VM that does not have this name now. A backup leads to its
+/// VM by UUID, so it may lead to one that has been renamed, or that the user did not mean at all.
+fn refuse_other_vm(steps: &[Step], name: &str) -> Result<()> {
+    let mut other = None;
+    for step in steps {
+        let Step::Overwrite(volume) = step else { continue };
+        let vm = state::vm_of(volume)?;
+        // One match is enough, because the disks of a renamed VM get its name later.
+        if vm.name == name || vm.id == name || state::is_state_volume(volume) && volume.path == name
+        {
+            return Ok(());
+        }
+        other = Some(vm.name);
+    }
+    other.map_or(Ok(()), |other| {
+        Err(fail::conflict(format!(
+            "the backup belongs to the VM that is now called {other}; give that name to overwrite \
+             it, or use --as NAME instead of --replace for a copy"
+        )))
+    })
 }
 
 async fn restore_volumes(
