@@ -23,6 +23,7 @@ use ogee_common::owner::{DiskId, cluster_prefix};
 use ogee_proto::access::top_folder;
 use ogee_proto::{MdsErrorKind, mds as m};
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::fmt;
 
 /// The fewest digits that are taken as the start of an id.
@@ -129,6 +130,37 @@ impl Repository {
         asker: &'a Asker<'a>,
     ) -> BoxFuture<'a, Result<BackupPage>> {
         Box::pin(async move { Resolver::new(self, asker).await?.list(volume, start, limit).await })
+    }
+
+    /// The last readable backup of the state volume of each VM, of all tenants and clusters. The
+    /// catalog does not know VMs, so this lists all of it, and reads one index for each volume that
+    /// was backed up in a group.
+    pub fn last_of_vm_states(&self) -> BoxFuture<'_, Result<Vec<Index>>> {
+        Box::pin(async move {
+            let entries = self.entries(&Scope::All, Start::Newest, usize::MAX).await?;
+            let mut by_disk = BTreeMap::<DiskId, Vec<BackupKey>>::new();
+            for entry in entries {
+                if entry.key.point != 0 {
+                    by_disk.entry(entry.key.disk).or_default().push(entry.key);
+                }
+            }
+            let reads = stream::iter(by_disk.into_values()).map(|keys| self.first_readable(keys));
+            let mut reads = reads.buffered(BACKUP_BLOCKS_PARALLEL);
+            let mut states = Vec::new();
+            while let Some(index) = reads.try_next().await? {
+                states.extend(index.filter(|index| index.settings.is_vm_state()));
+            }
+            Ok(states)
+        })
+    }
+
+    async fn first_readable(&self, keys: Vec<BackupKey>) -> Result<Option<Index>> {
+        for key in keys {
+            if let Linked::Index(index) = self.follow(&key).await? {
+                return Ok(Some(*index));
+            }
+        }
+        Ok(None)
     }
 }
 

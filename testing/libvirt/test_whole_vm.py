@@ -217,6 +217,11 @@ def test_a_restore_overwrites_only_the_vm_that_it_names(rig):
     hv1.run(f"{VM} restore {name} {replace}")
 
 
+def test_a_deleted_vm_in_a_folder_is_restored_by_its_name(rig):
+    name, options = backed_up_vm(rig, new_volume(rig, name=f"prod/{new_name('disk')}"))
+    assert f"prod/{name}-state" in rig.hv1.run(f"{VM} rm {name} >&2; {VM} restore {name} {options}")
+
+
 @with_sealing_guest
 def test_a_policy_freezes_the_guest_if_it_can(rig):
     vm, without_agent = SealedVm(rig).create(rig.hv1), Vm(rig, "vhost-user").define().start(rig.hv1)

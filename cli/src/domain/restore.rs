@@ -183,7 +183,7 @@ async fn find_backups(
     let newest = match state::find(mds, &args.vm.name).await {
         Ok((state, _)) => newest_of_present(&repo, &state, &asker).await?,
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            newest_of(&repo, format!("{}{NAME_SUFFIX}", args.vm.name), &asker).await?
+            newest_of_deleted(&repo, &args.vm.name, &asker).await?
         }
         Err(error) => return Err(error),
     };
@@ -234,6 +234,37 @@ async fn newest_of_present(
         return Ok(is_its.then_some(found));
     }
     Ok(None)
+}
+
+/// For a VM that the cluster does not have. As in [`state::find`], `name` may also be its UUID or
+/// the path of its state volume.
+async fn newest_of_deleted(
+    repo: &Repository,
+    name: &str,
+    asker: &Asker<'_>,
+) -> Result<Option<StateBackup>> {
+    // Try the usual name first, because the search below reads an index for every volume.
+    if let Some(found) = newest_of(repo, format!("{name}{NAME_SUFFIX}"), asker).await? {
+        return Ok(Some(found));
+    }
+    let mut states = repo.last_of_vm_states().await.map_err(repo_failed)?;
+    states.retain(|index| {
+        index.volume == name
+            || index.settings.owner().is_some_and(|vm| vm.name == name || vm.id == name)
+    });
+    match &states[..] {
+        [] => Ok(None),
+        [only] => newest_of(repo, only.disk.to_string(), asker).await,
+        several => {
+            let choices = several.iter().map(|Index { id, volume, snapshot_unix_ms, .. }| {
+                format!("{id} ({volume}, {})", date(*snapshot_unix_ms))
+            });
+            Err(fail::usage(format!(
+                "several VMs have had this name; give --backup with one of: {}",
+                joined(choices, ", ")
+            )))
+        }
+    }
 }
 
 async fn first_damaged<'a>(repo: &Repository, backups: &'a [Index]) -> Result<Option<&'a Index>> {
@@ -440,7 +471,16 @@ mod tests {
 
     /// Backs up the disk and the state volume of the VM `web` at one instant.
     async fn back_up_web(repo: &Repository, point: u64) -> Vec<Index> {
-        let members: [DiskId; 2] = [1, 2].map(|n| format!("abababababababab-{n}").parse().unwrap());
+        back_up_web_in(repo, point, "", [1, 2]).await
+    }
+
+    async fn back_up_web_in(
+        repo: &Repository,
+        point: u64,
+        folder: &str,
+        ids: [u8; 2],
+    ) -> Vec<Index> {
+        let members: [DiskId; 2] = ids.map(|n| format!("abababababababab-{n}").parse().unwrap());
         let volumes = [("web-disk", json!({})), ("web-state", json!({STATE_OF_LABEL: "web"}))];
         let mut made = vec![];
         for (disk, (volume, labels)) in members.into_iter().zip(volumes) {
@@ -450,7 +490,7 @@ mod tests {
             settings["owner"] = json!(vm);
             let source = Source {
                 disk,
-                volume: volume.to_owned(),
+                volume: format!("{folder}{volume}"),
                 snapshot: format!("s{point}"),
                 snapshot_unix_ms: point,
                 positions: vec![],
@@ -468,6 +508,25 @@ mod tests {
             made.push(report.unwrap().index);
         }
         made
+    }
+
+    #[tokio::test]
+    async fn a_deleted_vm_is_found_in_any_folder_unless_its_name_is_ambiguous() {
+        let folder = tempfile::tempdir().unwrap();
+        let backend = Backend::directory(folder.path());
+        let repo = Repository::create(backend, NewRepository::default()).await.unwrap();
+        let find = async |name: &str| {
+            let found = newest_of_deleted(&repo, name, &Asker::default()).await;
+            found.map(|found| found.map(|it| it.index.id))
+        };
+        back_up_web_in(&repo, 1, "prod/", [1, 2]).await;
+        let prod = back_up_web_in(&repo, 2, "prod/", [1, 2]).await[1].id;
+        assert_eq!(find("web").await.unwrap(), Some(prod));
+        assert_eq!(find("db").await.unwrap(), None);
+        let test = back_up_web_in(&repo, 3, "test/", [3, 4]).await[1].id;
+        let text = find("web").await.unwrap_err().chain();
+        assert!([prod, test].iter().all(|id| text.contains(&id.to_string())), "{text}");
+        assert_eq!(find("prod/web-state").await.unwrap(), Some(prod));
     }
 
     #[tokio::test]
