@@ -12,6 +12,7 @@ use crate::call::error::Result;
 use crate::call::names;
 use crate::core::Core;
 use crate::memory::leases::Leases;
+use crate::volumes::taking::Takeovers;
 use ogee_common::clock::{self, Instant};
 use ogee_common::id::VolumeId;
 use ogee_common::limits::NAME_BYTES_MAX;
@@ -179,6 +180,7 @@ pub(crate) struct ProtectionMemory {
 pub(crate) struct Protection {
     pub(crate) core: Arc<Core>,
     pub(crate) leases: Arc<Leases>,
+    pub(crate) takeovers: Arc<Takeovers>,
     pub(crate) memory: ProtectionMemory,
 }
 
@@ -224,6 +226,11 @@ impl Protection {
         while cursor.is_some() {
             let page_began = clock::now();
             for volume in self.core.read(|tx| Candidate::page(tx, &mut cursor))? {
+                // Leave out a volume that a restore is filling. One that a dead restore has left
+                // behind, or that a guest uses, is reported like any other.
+                if is_staging(&volume.path) && self.takeovers.is_held_by_tool(volume.id)? {
+                    continue;
+                }
                 let row = self.core.row(&volume.id)?.unwrap_or_default();
                 let verdict = judge(&volume, row, &selectors.coverage(&volume), &policies);
                 inventory.add_volume(volume, &verdict, expects_copies);

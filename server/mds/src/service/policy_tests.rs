@@ -310,6 +310,17 @@ async fn no_name_hides_a_volume_from_status() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_staging_volume_needs_no_policy_while_its_restore_is_alive() {
+    let site = Site::new(["a", "a.restoring"], [policy("p")]).await;
+    let is_reported = async || site.problems().await.concat().contains("a.restoring");
+    assert!(is_reported().await);
+    site.0.core.propose(open(VolumeSelector::Path("a.restoring".into()), 7, None)).await.unwrap();
+    assert!(!is_reported().await);
+    tokio::time::advance(crate::memory::client_registry::ATTACH_GRACE).await;
+    assert!(is_reported().await, "its client is gone");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failed_snapshot_makes_no_backup_overdue() {
     let both = PolicySpec { keep_snapshots: policy("p").keep_backups, ..policy("p") };
     let site = Site::new(["a"], [both]).await;

@@ -239,7 +239,7 @@ impl Subjects {
             core, ops, pool_room, quiescer, holds, service_tasks, copies; turns: Default::default()
         );
         let policies = subject!(Policies: core, leases, mirror_views, repositories);
-        let protection = subject!(Protection: core, leases; memory: Default::default());
+        let protection = subject!(Protection: core, leases, takeovers; memory: Default::default());
         let loads = subject!(VolumeLoads: core; reports: Default::default());
         let health = subject!(ClusterHealth:
             core, live, mds_nodes, upgrades, views, members, protection, mirror_views, loads,

@@ -179,6 +179,13 @@ impl Takeovers {
             .is_some_and(|a| self.silence(volume, &a) >= self.takeover_time(a.owner.as_ref())))
     }
 
+    /// Whether the volume is attached by a client that is not gone, and not for a VM, a claim or a
+    /// mapping.
+    pub(crate) fn is_held_by_tool(&self, volume: VolumeId) -> Result<bool> {
+        let attached = self.core.row::<VolumeRow>(&volume)?.and_then(|row| row.attached);
+        Ok(attached.is_some_and(|a| a.owner.is_none()) && !self.is_gone(volume)?)
+    }
+
     /// If the volume's live migration may be cancelled, returns the holder id of its destination.
     /// Cancelling needs `force`, or a destination that has been silent for the takeover time.
     pub(crate) fn may_cancel(&self, row: &VolumeRow, force: bool) -> Option<u64> {
