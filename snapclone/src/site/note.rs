@@ -84,6 +84,16 @@ impl SiteNote {
     pub const fn is_loss(&self) -> bool {
         matches!(self, Self::AllDamaged { .. } | Self::AllGone { .. })
     }
+
+    /// Whether it names a setting that an admin may have removed after an earlier run.
+    pub(super) const fn is_returning_setting(&self) -> bool {
+        matches!(
+            self,
+            Self::TenantComesBack { .. }
+                | Self::GroupComesBack { .. }
+                | Self::PolicyComesBack { .. }
+        )
+    }
 }
 
 /// Why the restore of a site cannot begin.

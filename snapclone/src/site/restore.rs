@@ -124,6 +124,11 @@ impl SiteRestore<'_> {
     pub async fn run(&self, mut plan: SitePlan) -> Result<SiteReport> {
         let mut report = SiteReport::default();
         let is_refused = !plan.outline.obstacles.is_empty();
+        // Only the first plan knows which settings were missing before this run. A later plan takes
+        // the volumes that this run has restored for those of an earlier run.
+        report
+            .notes
+            .extend(plan.outline.notes.iter().filter(|n| n.is_returning_setting()).cloned());
         while plan.outline.obstacles.is_empty() {
             self.progress.set_left(plan.total_bytes());
             self.prepare(&plan).await?;
@@ -139,6 +144,7 @@ impl SiteRestore<'_> {
                 break;
             }
             plan = self.plan().await?;
+            plan.outline.notes.retain(|note| !note.is_returning_setting());
         }
         if !is_refused {
             let finished = Box::pin(self.finish(&plan, &mut report.failures)).await;

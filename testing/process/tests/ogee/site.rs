@@ -269,6 +269,31 @@ fn damage_that_the_restore_finds_takes_the_whole_group_back() {
 
 #[test]
 #[ignore = "system test"]
+fn a_first_restore_that_finds_damage_does_not_warn_of_removed_policies() {
+    let old = Site::start("site-replan");
+    old.ogee(&format!("backup init {REPO}"));
+    for volume in ["good", "bad"] {
+        old.ogee(&format!("volume create {volume} --size 1M"));
+        old.ogee(&format!("backup create {volume} {REPO}"));
+    }
+    old.write("bad", 0, &noise(PAGE, 1));
+    let newest = old.ogee(&format!("backup create bad {REPO}"));
+    old.ogee("policy create one --volume good --cron @yearly --keep-snapshots last=1");
+    old.ogee(&format!("backup site {REPO}"));
+    let blocks = old.cluster.path("repo/blocks").join(newest["backup"].as_str().expect("an id"));
+    std::fs::remove_dir_all(blocks).expect("removed");
+
+    let new = old.burn_down("site-replan-new");
+    let done = new.ogee(&format!("backup restore --all {REPO}"));
+    let kinds: Vec<_> =
+        done["notes"].as_array().expect("notes").iter().map(|n| &n["kind"]).collect();
+    assert_eq!(kinds, ["newest-damaged"]);
+    new.ogee("policy show one");
+    new.cluster.shut_down().expect("a clean shutdown");
+}
+
+#[test]
+#[ignore = "system test"]
 fn snapshots_without_clones_come_back_or_are_named() {
     let old = Site::start("site-templates");
     old.ogee(&format!("backup init {REPO}"));
