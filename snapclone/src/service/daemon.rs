@@ -655,6 +655,9 @@ impl Job<'_> {
     }
 
     async fn end(&self, end: TaskEnd, result: String) {
+        // The code that advises this command does not know the repository's name.
+        let list = "ogee backup ls";
+        let result = result.replace(list, &format!("{list} --repo {}", self.repository));
         let ended = self.lease.end(end, bounded(result)).await;
         self.daemon
             .metrics

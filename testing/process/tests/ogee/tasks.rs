@@ -304,7 +304,8 @@ fn removed_at_every_step(cluster: &Cluster, last: Process, made: &[Value]) {
     assert_eq!(cluster.answer(&["task", "watch", &check])["result"]["damaged"], 0);
     // What cannot be done fails with a reason.
     let gone = cluster.queue(&["backup", "rm", &id(0)]);
-    assert!(cluster.fails(&["task", "watch", &gone], 1).contains("no such backup"));
+    let said = cluster.fails(&["task", "watch", &gone], 1);
+    assert!(said.contains("no such backup; see: ogee backup ls --repo main"), "{said}");
 }
 
 /// What a cancelled task began is undone: the snapshot, the blocks, the volume.
