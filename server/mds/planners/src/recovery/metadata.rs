@@ -338,8 +338,10 @@ fn volumes_in_doubt(
         // Segments that this recovery has placed have seq 0, and may lack chunks too.
         let known = placed.values().filter(|segment| segment.seq.0 > 0).count() as u64;
         if known < volume.size_bytes.div_ceil(SEGMENT_BYTES) {
-            let deleted = tx.get::<DeletedVolumeRow>(id)?;
-            let name = deleted.map_or_else(|| path(tx, *id), |row| Ok(row.path))?;
+            let name = match tx.get::<DeletedVolumeRow>(id)? {
+                Some(deleted) => format!("{} (in the trash)", deleted.path),
+                None => path(tx, *id)?,
+            };
             found.unknown.push(format!("{name}{MAY_READ_ZEROS}"));
         }
     }

@@ -512,6 +512,18 @@ fn thin_volumes_are_named_if_a_majority_that_may_know_more_segments_is_silent() 
 }
 
 #[test]
+fn a_thin_volume_in_the_trash_is_told_from_the_one_that_has_its_name_now() {
+    let mut bench = TestMachine::with_pool(1);
+    bench.create("a", GIB).expect("a volume");
+    let to_trash = TrashCommand::TrashVolume { path: "a".into(), takes: true, keep_ms: 1100 };
+    bench.run(Command::Trash(to_trash)).expect("deleted");
+    bench.create("a", GIB).expect("a volume");
+    let found = corrected(&bench, &reports(&MEMBERS, &[])[..1]);
+    let named = found.unknown.iter().filter_map(|l| l.strip_suffix(MAY_READ_ZEROS));
+    assert_eq!(named.collect::<Vec<_>>(), ["a (in the trash)", "a"]);
+}
+
+#[test]
 fn replicas_that_could_not_apply_their_logs_count_as_silent() {
     let mut bench = TestMachine::with_pool(1);
     bench.create("a", GIB).expect("a volume");
