@@ -93,7 +93,9 @@ impl LossView {
             }
             false => {
                 format!(
-                    "Declared lost: {ids}. Replace each on its host: ogee disk replace ID DEVICE"
+                    "Declared lost: {ids}. If a disk's host still works, run there: ogee disk \
+                     replace ID DEVICE\nIf the host is lost too, add a new host, and then run: \
+                     ogee disk rm --forget ID"
                 )
             }
         });

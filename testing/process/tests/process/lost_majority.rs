@@ -162,6 +162,7 @@ async fn ranges_without_a_survivor_give_errors_and_the_rest_works() -> Result<()
     }
     let said = cluster.ok(&["admin", "declare-lost", &id.to_string(), "--yes"])?;
     ensure!(said.contains("1 volume") && said.contains("without a survivor"), "{said}");
+    ensure!(said.contains("ogee disk replace") && said.contains("ogee disk rm --forget"), "{said}");
 
     let left = contents(&guest).await;
     ensure!(left.contains(&Ok(1)) && left.contains(&Err(IoErrorKind::Lost)), "{left:?}");
