@@ -3,8 +3,9 @@
 # Needs root, mmdebstrap, and QEMU for this machine's architecture. No part of `make test`.
 #
 # A Debian with its own kernel and systemd boots, installs the package and types the commands of "One host" in
-# docs/guide/install.md. It adds a disk by docs/guide/encryption-at-rest.md. Then it loses its power,
-# and the cluster has to serve again by itself. Several hosts and everything else: try-deb.sh.
+# docs/guide/install.md. It adds a disk by docs/guide/encryption-at-rest.md, and mounts a volume by
+# docs/guide/bare-host.md. Then it loses its power, and the cluster and the mount have to come back
+# by themselves. Several hosts and everything else: try-deb.sh.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 package=$(realpath "${1:?"which package? make release prints it"}")
@@ -45,7 +46,7 @@ rm -rf "$dir/root"
 mkdir "$dir/root"
 tar -C "$dir/root" -xf "$dir/base-luks.tar"
 cp "$package" "$dir/root/root/"
-cp docs/guide/install.md "$dir/root/root/"
+cp docs/guide/{install,bare-host}.md "$dir/root/root/"
 sed -e s,/dev/vdX,/dev/vdb, -e '/^ogee setup/s/$/ --one-host/' docs/guide/encryption-at-rest.md \
 	>"$dir/root/root/encryption-at-rest.md"
 cat >"$dir/root/root/try" <<'END'
@@ -71,6 +72,20 @@ if [ ! -e installed ]; then
 	type_in "head -c 1M /dev/urandom >image && ogee image import image vm1 --format raw"
 	# Moves to the new disk would take long on an emulated CPU.
 	type_in "ogee cluster rebalance --pause"
+	# The page's volume has 200 GiB, and an emulated CPU would take minutes to zero its journal.
+	type_in "ogee volume create team/files --size 1G"
+	follow bare-host.md "2. Map the volume to a device"
+	follow bare-host.md "3. Format and mount it"
+	type_in "grep '^team/files ' bare-host.md >>/etc/ogee/nbdtab"
+	type_in "grep '^/dev/nbd0 ' bare-host.md >>/etc/fstab"
+	type_in "systemctl daemon-reload && systemctl enable --now ogee-nbd-map"
+	type_in "cp image /srv/files"
+	# As one request, which Linux 6.12 could send, this would time out and start again forever.
+	type_in "ogee volume create slow --size 16M --write-mib 1"
+	type_in "ogee volume map slow --device /dev/nbd1 --timeout 10"
+	type_in "blkdiscard --zeroout /dev/nbd1 && touch zeroed &"
+	eventually "test -e zeroed"
+	type_in "ogee volume unmap slow"
 	for heading in "Encrypt a new disk" "Unlock with Tang" "Give the disk to Ogee"; do
 		follow encryption-at-rest.md "$heading"
 	done
@@ -81,6 +96,8 @@ fi
 eventually "ogee status | grep '^degraded  *none'"
 eventually "ogee status | grep '^at rest  *1 of 4 chunkservers and 0 of 1 MDS'"
 type_in "ogee image export vm1 - | cmp - image"
+eventually "findmnt /srv/files"
+type_in "cmp image /srv/files/image"
 type_in "systemctl enable --now ogee-host"
 eventually "ogee access login | grep '^https://'"
 # A unit that crashes again and again never counts as failed.

@@ -238,7 +238,7 @@ SUITES = [
           [f'{{sudo}} scripts/try-{where}.sh "$PACKAGE" {debian}'
            for debian in (12, 13) for where in ("deb", "guest")],
           needs="root", install=packages("rig"), build="release",
-          reads="docs/guide/install.md docs/guide/encryption-at-rest.md"),
+          reads="docs/guide/install.md docs/guide/encryption-at-rest.md docs/guide/bare-host.md"),
     Suite("quick-start", LONG, "runs the commands of the guide's quick start on three hosts",
           [pytest("libvirt")], needs="root",
           install=packages("rig"), build="release", reads="docs/guide/quick-start.md"),
