@@ -44,6 +44,21 @@ install_package() {
 	chroot "$root" systemctl --quiet enable systemd-networkd
 }
 
+# Replaces this shell with a command. Containers in one cgroup would take the processes of each
+# other's units for their own.
+in_own_cgroup() { # NAME COMMAND...
+	local root group
+	for root in /sys/fs/cgroup{,/unified,/systemd}; do
+		[ -e "$root/cgroup.procs" ] || continue
+		group=$root/$1
+		[ ! -d "$group" ] || find "$group" -depth -type d -delete
+		mkdir "$group"
+		echo $BASHPID >"$group/cgroup.procs"
+	done
+	shift
+	exec "$@"
+}
+
 declare -A leader
 boot() { # HOST
 	local host=node-$1 root=$dir/node-$1.root nspawn
@@ -52,7 +67,8 @@ boot() { # HOST
 	printf '[Match]\nName=host0\n[Network]\nAddress=10.0.0.%s/24\n' "$1" \
 		>"$root/etc/systemd/network/10-host0.network"
 	echo "$host" >"$root/etc/hostname"
-	systemd-nspawn --quiet --register=no --keep-unit --directory="$root" --hostname="$host" \
+	in_own_cgroup "ogee-try-deb-$release-$host" \
+		systemd-nspawn --quiet --register=no --keep-unit --directory="$root" --hostname="$host" \
 		--network-bridge=ogee --bind="$dir/disk-$1:/srv/disk1" --boot \
 		>"$dir/$host.log" 2>&1 </dev/null &
 	nspawn=$!
