@@ -20,7 +20,7 @@ from soak import checks, faults, guests, record, users
 from soak.fleet import POOLS, TENANTS, Fleet
 
 MACHINES = {"vms": guests.Vms, "nvme": guests.NvmeHost}
-PARTS = ["faults", "upgrade", "tenants", *MACHINES]
+PARTS = ["aged_mds", "faults", "upgrade", "tenants", *MACHINES]
 STEPS = [step.__name__ for kind in [users.Tenant, *MACHINES.values()] for step in kind.STEPS]
 FAULTS = [fault.name for fault in faults.ALL]
 FREE_GB = 15
@@ -116,6 +116,9 @@ class Soak:
         fleet = self.fleet
         self.begin("install the package on six hosts")
         fleet.start(self.package)
+        if self.has("aged_mds"):
+            self.begin("fill the log of the MDS")
+            users.age_mds(fleet)
         for name, kind in MACHINES.items():
             if self.has(name):
                 self.begin(f"boot {name}")

@@ -5,9 +5,14 @@ so the next steps meet them. No name is used twice.
 """
 
 import itertools
+import json
+import secrets
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
 
-from harness import MIB
+from harness import MIB, TIMEOUT_SECONDS
 from soak.faults import REBUILD_SECONDS
 from soak.fleet import CONFLICT, DENIED, NOT_FOUND, POOLS, TENANTS
 from soak.record import folder_mib
@@ -17,6 +22,9 @@ from soak.volumes import CHUNK, WINDOW, Volume, compare, exported
 VOLUMES_MAX, SNAPSHOTS_MAX, CHUNKS_MAX = 3, 2, 4
 # What a chunkserver's log grows to on a small disk.
 LOG_MIB = 160
+# More entries than the MDS's log retains (`tail_entries` in server/raft/src/tuning.rs).
+AGING_CHANGES = 70_000
+AGING_CLIENTS, AGING_PORT = 32, 7090
 PROTECTED = "--label protected=yes"
 
 
@@ -38,6 +46,36 @@ def age(volume):
     volume.sweep("write")
     for _ in range(4 * len(volume.content) // MIB):
         volume.do_io("write")
+
+
+def age_mds(fleet):
+    """Changes labels until the MDS's log has its full length.
+
+    The log's index takes memory for each entry. The other users would need hours to fill it, and
+    until then its growth cannot be told from a leak. Commands are too slow, so this uses REST.
+    """
+    host, token = fleet.nodes[0], secrets.token_hex(32)
+    host.run(f"""(umask 077; echo aging operator {token} >/root/aging-tokens)
+        systemd-run --unit aging ogee daemon console --listen {host.ip}:{AGING_PORT} \
+            --tokens /root/aging-tokens""")
+    host.wait_until(f"ss -Htln sport = {AGING_PORT} | grep .")
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+
+    def relabel(number):
+        name = f"aging-{number}"
+        fleet.admin(f"volume create {name} --size 1M")
+        with closing(HTTPConnection(host.ip, AGING_PORT, timeout=TIMEOUT_SECONDS)) as connection:
+            for count in range(AGING_CHANGES // AGING_CLIENTS):
+                body = json.dumps({"set": {"count": str(count)}})
+                connection.request("PATCH", f"/v1/volumes/{name}/labels", body, headers)
+                reply = connection.getresponse()
+                text = reply.read()
+                assert reply.status == 204, f"labelling {name}: {reply.status} {text}"
+        fleet.admin(f"volume rm {name} --now")
+
+    with ThreadPoolExecutor(AGING_CLIENTS) as clients:
+        list(clients.map(relabel, range(AGING_CLIENTS)))
+    host.run("systemctl stop aging")
 
 
 def protect(fleet):
