@@ -80,7 +80,8 @@ add_program() { # ROOT PREFIX
 
 add_units() { # ROOT PREFIX DISTRO
 	env -u MAKEFLAGS -u MAKELEVEL make -s install-units DESTDIR="$1" PREFIX="$2" DISTRO="$3"
-	install -D -m 644 -t "$1/etc/ogee" packaging/etc/*
+	# postinst copies them to /etc/ogee, and says why.
+	install -D -m 644 -t "$1/usr/lib/ogee/defaults" packaging/etc/*
 }
 
 archive() { # FOLDER MEMBER...

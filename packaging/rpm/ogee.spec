@@ -16,7 +16,7 @@ Summary: Replicated block storage for virtual machines
 License: Apache-2.0
 Requires: systemd
 Recommends: e2fsprogs, util-linux
-Requires(post,preun,postun): coreutils, findutils, grep, sed, systemd
+Requires(post,preun,postun): coreutils, diffutils, findutils, grep, sed, systemd
 Suggests: libvirt-daemon, qemu-img, smartmontools, virt-install, xorriso
 
 %description
@@ -46,12 +46,11 @@ set -- remove
 %include %{ogee_scripts}/postrm
 
 %files
-%dir /etc/ogee
-%config(noreplace) /etc/ogee/*
 # Not a configuration file: libvirt would also run an ogee.rpmnew or ogee.rpmsave.
 /etc/libvirt/hooks/qemu.d/ogee
 /usr/bin/*
 /usr/include/*
+/usr/lib/ogee
 /usr/lib/systemd/system/*
 /usr/lib/sysusers.d/*
 /usr/lib/tmpfiles.d/*

@@ -24,7 +24,6 @@ each_file() { # calls FUNCTION SOURCE TARGET
 
 # By renaming, so that a daemon that starts meanwhile gets a whole program.
 put() {
-	case $2 in /etc/ogee/*) [ ! -e "$2" ] || return 0 ;; esac
 	mkdir -p "${2%/*}"
 	if [ -L "$1" ]; then
 		cp -Pf "$1" "$2.new"
@@ -35,7 +34,7 @@ put() {
 	mv -f "$2.new" "$2"
 }
 
-remove() { case $2 in /etc/ogee/*) ;; *) rm -f "$2" ;; esac; }
+remove() { rm -f "$2"; }
 
 if [ "$*" = --remove ]; then
 	system/prerm remove

@@ -103,6 +103,7 @@ def life_cycle(host, install, upgrade, remove):
     host.wait(f"! {connected}")
     host.run(remove)
     assert host.attempt("command -v ogee || systemctl is-active ogee-mds").returncode
+    host.run("grep '# mine' /etc/ogee/host.conf")
     [advice] = [it for it in host.run(f"{install} 2>&1").splitlines() if "to start them: " in it]
     host.run(f"{advice.split('to start them: ')[1]}; systemctl is-active ogee-renew.timer")
     host.wait("ogee volume verify --sha256 vm@v1 | grep $(sha256sum image | cut -c -64)")
@@ -110,8 +111,17 @@ def life_cycle(host, install, upgrade, remove):
 
 
 def test_deb():
-    life_cycle(Host(1), f"apt-get -y install /dist/{DEB}", f"dpkg -i /dist/{DEB}",
-               "apt-get -y remove ogee")
+    host = Host(1)
+    install = f"apt-get -y install /dist/{DEB}"
+    # A package that was never used leaves nothing behind.
+    host.run(f"{install}; ls /etc/ogee/{{host.conf,snapclone.toml}}; apt-get -y purge ogee")
+    assert host.attempt("ls /etc/ogee").returncode
+
+    life_cycle(host, install, f"dpkg -i /dist/{DEB}", "apt-get -y remove ogee")
+    # This file may hold the only copy of a backup repository's key.
+    host.run("""echo '# mine' >>/etc/ogee/snapclone.toml; apt-get -y purge ogee
+        grep '# mine' /etc/ogee/snapclone.toml""")
+
     # It installs only on Proxmox VE. vm-tests/proxmox runs its content.
     assert "OgeePlugin.pm" in run(f"dpkg-deb --contents {DIST}/ogee-proxmox_*.deb")
 
