@@ -143,6 +143,8 @@ rm -rf "$dir/root"
 # its instructions, so it has a CPU of 1 GHz however busy the host is.
 boot() { # NAME
 	local log=$dir/$1.log
+	# The loop below may read the log before QEMU has started, and must not see an earlier run's.
+	: >"$log"
 	"${qemu[@]}" -accel tcg -icount shift=0,sleep=off -m 2048 -nographic -no-reboot -nic none \
 		-kernel "$dir/vmlinuz" -initrd "$dir/initrd" \
 		-append "root=/dev/vda rw console=$console quiet" \
