@@ -80,7 +80,8 @@ add_program() { # ROOT PREFIX
 
 add_units() { # ROOT PREFIX DISTRO
 	env -u MAKEFLAGS -u MAKELEVEL make -s install-units DESTDIR="$1" PREFIX="$2" DISTRO="$3"
-	# postinst copies them to /etc/ogee, and says why.
+	# The default settings stay out of /etc/ogee, so that a purge cannot delete edited ones.
+	# postinst copies the missing files there.
 	install -D -m 644 -t "$1/usr/lib/ogee/defaults" packaging/etc/*
 }
 
