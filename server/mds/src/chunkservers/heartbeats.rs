@@ -185,6 +185,10 @@ impl Heartbeats {
     /// Commits the news in a heartbeat: created replicas, finished moves and finished tasks.
     async fn take_reports(&self, id: ChunkserverId, r: &mds::HeartbeatRequest) -> Result<()> {
         let hosted = self.core.read(|tx| topology::hosted(tx, id))?;
+        // Do this before committing the first replica, after which a copyset no longer looks new.
+        for (copyset, row) in &hosted {
+            self.live.note_if_new(*copyset, &row.replicas);
+        }
         let reported: HashMap<u32, u64> =
             r.copysets.iter().map(|c| (c.copyset, c.replica)).collect();
         let replicas = self.core.read(|tx| {

@@ -237,9 +237,11 @@ impl ClusterHealth {
             let Some(pool) = pools.get(&row.pool) else { continue };
             let is_created = row.replicas.iter().any(|member| member.created);
             let moving = view.moves.get(id);
+            self.live.note_if_new(*id, &row.replicas);
             copysets.push(CopysetFacts {
                 id: *id,
                 is_new: !self.live.has_applied(*id).unwrap_or(is_created),
+                is_starting: self.live.is_starting(*id),
                 failover: self.core.row(id)?,
                 is_being_salvaged: salvages.contains_key(id),
                 is_unused: pool.replicas == 1

@@ -32,6 +32,10 @@ pub(crate) const STEADY_FOR: Duration = Duration::from_secs(10);
 /// Minimum time between two leadership transfers of one copyset.
 const COOL_DOWN: Duration = Duration::from_secs(20);
 
+/// How long a new copyset may take to create its replicas and elect a leader before the status
+/// reports it.
+const START_GRACE: Duration = Duration::from_secs(10);
+
 /// A chunkserver's state, from its heartbeat.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Vitals {
@@ -137,6 +141,8 @@ struct LivenessState {
     leaders: HashMap<CopysetId, ReportedLeader>,
     /// The highest term and applied index from any replica. The leader itself may not report.
     newest: HashMap<CopysetId, (u64, u64)>,
+    /// When this leader first saw each copyset that had no replica yet.
+    started: HashMap<CopysetId, Instant>,
     progress: HashMap<(CopysetId, ChunkserverId), ReplicaProgress>,
     /// The replicas in each chunkserver's last heartbeat.
     replicas: HashMap<ChunkserverId, BTreeMap<ReplicaId, ReplicaFacts>>,
@@ -280,6 +286,20 @@ impl Liveness {
         let mut state = self.0.lock();
         state.leaders.remove(&copyset);
         state.newest.remove(&copyset);
+        state.started.remove(&copyset);
+    }
+
+    /// Begins a copyset's [`START_GRACE`] if none of its replicas has been created yet, which
+    /// proves that it holds no data. Further calls do not extend the time.
+    pub(crate) fn note_if_new(&self, copyset: CopysetId, members: &[ReplicaRow]) {
+        if !members.iter().any(|member| member.created) {
+            self.0.lock().started.entry(copyset).or_insert_with(clock::now);
+        }
+    }
+
+    /// Whether a copyset is within its [`START_GRACE`].
+    pub(crate) fn is_starting(&self, copyset: CopysetId) -> bool {
+        self.0.lock().started.get(&copyset).is_some_and(|at| at.elapsed() < START_GRACE)
     }
 
     /// Records the copyset reports of a heartbeat. `flush_wait` is how long the disk's current log

@@ -301,6 +301,39 @@ async fn io_waits_where_nobody_leads_though_all_are_up() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_added_copyset_is_a_problem_only_if_it_does_not_start_soon() {
+    use ogee_proto::mds::{CopysetReport, ProblemKind};
+    use std::time::Duration;
+    let (subjects, _) = service(TestMachine::with_pool(2));
+    let view = || subjects.views.view().expect("rows");
+    // The first copyset works, and the second has no replicas yet.
+    let (old, row) = view().copysets.remove(0);
+    let replicas = row.replicas.iter().map(|member| (old, member.replica)).collect();
+    subjects.core.propose(Command::ReplicasCreated { replicas }).await.expect("created");
+    let is_reported_after_heartbeats = || {
+        for member in &row.replicas {
+            let report = CopysetReport {
+                copyset: old.0,
+                replica: member.replica.0,
+                applied: 5,
+                has_quorum: true,
+                ..Default::default()
+            };
+            subjects.live.heard(member.chunkserver, Vitals::default());
+            subjects.live.note_replicas(member.chunkserver, &[report], Duration::ZERO);
+        }
+        let status = subjects.health.known_status(&view()).expect("status");
+        assert_eq!((status.copysets, status.copysets_with_leader), (2, 1));
+        status.problems.iter().any(|problem| problem.kind() == ProblemKind::CopysetsUnknown)
+    };
+    assert!(!is_reported_after_heartbeats());
+    tokio::time::advance(Duration::from_secs(3)).await;
+    assert!(!is_reported_after_heartbeats());
+    tokio::time::advance(Duration::from_secs(8)).await;
+    assert!(is_reported_after_heartbeats());
+}
+
+#[tokio::test(start_paused = true)]
 async fn who_fell_silent_just_now_may_be_dead() {
     let (subjects, _) = service(TestMachine::with_pool(2));
     let hear = |ids: std::ops::RangeInclusive<u32>| {

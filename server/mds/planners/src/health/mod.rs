@@ -14,8 +14,9 @@
 //! ```
 //! Invariants: health is what guests experience, so a client whose IO is waiting makes the cluster
 //! unhealthy even if every daemon reports good health. A state that has not been observed never
-//! counts as healthy. A client's report never changes the state of a replica, so one bad client
-//! cannot move a leader.
+//! counts as healthy, although an added copyset has a few seconds to start before it is listed as a
+//! problem. A client's report never changes the state of a replica, so one bad client cannot move a
+//! leader.
 
 mod clocks;
 mod copysets;
@@ -167,6 +168,9 @@ pub struct CopysetFacts {
     pub leader: ChunkserverId,
     /// It has had no leader yet, so it holds no data.
     pub is_new: bool,
+    /// The copyset was created in the last few seconds, so its replicas may not all work yet. This
+    /// affects only the list of problems, and no decision.
+    pub is_starting: bool,
     /// The copyset has lost committed writes, and refuses clients until it has caught up with the
     /// metadata.
     pub is_being_salvaged: bool,

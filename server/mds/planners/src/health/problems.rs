@@ -345,11 +345,30 @@ impl HealthFacts {
         check(ProblemKind::ReplicasDiffer, what, next, &|disk| disk.different_records > 0);
     }
 
+    /// Whether the copyset has only just been created, and nothing is known to be wrong with it.
+    fn is_starting_normally(&self, copyset: &CopysetFacts, health: &CopysetHealth) -> bool {
+        copyset.is_starting
+            && health.state != CopysetState::Stopped
+            && copyset.members.iter().all(|member| {
+                self.disk_of(member).is_some_and(|disk| {
+                    disk.daemon.reports()
+                        && disk.error.is_empty()
+                        && !disk.damaged.contains(&member.replica)
+                })
+            })
+    }
+
     fn check_copysets(&self, health: &[CopysetHealth], found: &mut Vec<Problem>) {
+        // Do report a cluster's first copysets while they start, because the cluster cannot store
+        // anything until then.
+        let is_established = self.copysets.iter().any(|copyset| !copyset.is_starting);
+        let judged = || {
+            let all = self.copysets.iter().zip(health);
+            all.filter(move |(c, h)| !(is_established && self.is_starting_normally(c, h)))
+        };
         let mut check = |kind: ProblemKind, what: &str, test: fn(&CopysetHealth) -> bool| {
             // A copyset that depends on a single copy is reported as a separate problem.
-            let all = self.copysets.iter().zip(health);
-            let all = all.filter(|(c, h)| !(c.is_unused && h.state == CopysetState::Stopped));
+            let all = judged().filter(|(c, h)| !(c.is_unused && h.state == CopysetState::Stopped));
             let count =
                 all.filter(|(c, h)| test(h) && super::pairs::single_copy(c, h).is_none()).count();
             if count > 0 {
@@ -375,7 +394,7 @@ impl HealthFacts {
             );
             found.push(Problem { volumes, ..ProblemKind::DataLost.about("", text) });
         }
-        let serving = self.copysets.iter().zip(health).filter(|(_, health)| health.is_serving);
+        let serving = judged().filter(|(_, health)| health.is_serving);
         let replicas =
             serving.flat_map(|(copyset, health)| copyset.members.iter().zip(&health.replicas));
         let stuck = replicas.filter(|(_, state)| **state == ReplicaState::Stuck);

@@ -855,6 +855,39 @@ fn a_new_copyset_stalls_nobody_before_its_first_election() {
 }
 
 #[test]
+fn a_starting_copyset_is_no_problem_unless_it_is_the_first_or_has_a_fault() {
+    let mut facts = healthy();
+    let members =
+        (1..=3).map(|n| ReplicaRow { replica: ReplicaId(10 + u64::from(n)), ..member(n) });
+    let added = CopysetFacts {
+        members: members.collect(),
+        is_new: true,
+        is_starting: true,
+        ..facts.copysets[0].clone()
+    };
+    facts.copysets.push(added);
+    assert_eq!(facts.problems(&facts.copyset_health()), []);
+    assert!(facts.may_stop().is_empty(), "the checks before a stop make no exception");
+
+    let mut first = facts.clone();
+    first.copysets.remove(0);
+    first.assert_says(Severity::AtRisk, "still starting");
+    let mut damaged = facts.clone();
+    damaged.disk(3).damaged.insert(ReplicaId(13));
+    damaged.assert_says(Severity::AtRisk, "still starting");
+
+    // After the election, one follower has not reported its quorum yet.
+    facts.copysets[1].is_new = false;
+    for n in 1..=3 {
+        let report = ReplicaFacts { has_quorum: n < 3, ..Default::default() };
+        facts.disk(n).replicas.insert(ReplicaId(10 + u64::from(n)), report);
+    }
+    assert_eq!(facts.problems(&facts.copyset_health()), []);
+    facts.copysets[1].is_starting = false;
+    facts.assert_says(Severity::AtRisk, "are behind or cut off");
+}
+
+#[test]
 fn lost_disks_and_pools_without_copysets_are_named() {
     let mut facts = healthy();
     facts.pools_without_copysets = vec!["fast".into()];
