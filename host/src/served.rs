@@ -110,9 +110,13 @@ impl ServedRecord {
 
     /// Removes both files.
     pub(crate) fn forget(&self) -> Result<()> {
-        let remove = |path: &Path| or_missing(fs::remove_file(path)).on_file("remove", path);
-        remove(&self.path)?;
-        remove(&self.marker)
+        or_missing(fs::remove_file(&self.path)).on_file("remove", &self.path)?;
+        self.remove_marker()
+    }
+
+    /// Removes the change marker, if there is one.
+    pub(crate) fn remove_marker(&self) -> Result<()> {
+        or_missing(fs::remove_file(&self.marker)).on_file("remove", &self.marker)
     }
 }
 

@@ -283,7 +283,10 @@ impl Exports<'_> {
         if device.is_some_and(|known| known.lineage != now.lineage) {
             return Err(HostError::ChangedSinceServed { name: attachment.name() });
         }
-        record.map_or(Ok(()), |record| record.write(now))
+        let Some(record) = record else { return Ok(()) };
+        // We have the volume, so a marker from an earlier server no longer applies.
+        record.remove_marker()?;
+        record.write(now)
     }
 
     fn with_advice(&self, error: HostError) -> HostError {
@@ -334,6 +337,7 @@ impl Exports<'_> {
             ended = server.run(async { stopped.await.unwrap_or(()) }) => Ok(ended?),
             never = join_all(notes) => match never[0] {},
             never = report_sizes(launcher, sizes), if config.mapped => match never {},
+            never = mark_when_fenced(&exports[0].device, config.record()) => match never {},
             () = two_signals => {
                 Err(HostError::SecondSignal { effect: "requests in flight are left unanswered" })
             }
@@ -368,6 +372,22 @@ async fn report_sizes(
 ) -> Infallible {
     while sizes.changed().await.is_ok() {
         launcher.resized(*sizes.borrow_and_update());
+    }
+    std::future::pending().await
+}
+
+/// Sets the change marker of a mapping once its disk is fenced, so that `ogee volume mapped` can
+/// show that. The server keeps running, because IO would otherwise wait instead of failing.
+async fn mark_when_fenced(disk: &GuestDisk, record: Option<ServedRecord>) -> Infallible {
+    if let Some(record) = record {
+        if let Some(volume) = disk.decided().await {
+            volume.ended().await;
+        }
+        if disk.is_fenced()
+            && let Err(error) = std::fs::write(&record.marker, "")
+        {
+            tracing::warn!(target: "controlpath", %error, "cannot mark the mapping as fenced");
+        }
     }
     std::future::pending().await
 }

@@ -165,6 +165,9 @@ fn migrates_here_and_away(guest: &mut Guest, cluster: &Cluster) -> Result<()> {
 
     other.nbd(cluster, "attach disk --steal")?;
     guest.0.wait_until(&format!("! {WRITE}"))?;
+    wait::for_value("the mapping is listed as fenced", || {
+        Ok((guest.mapping()?["state"] == "fenced").then_some(()))
+    })?;
     guest.ogee("volume unmap disk")?;
     other.stop()
 }

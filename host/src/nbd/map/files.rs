@@ -6,7 +6,7 @@
 //! DIR/NAME.sock.client   the client that the server attached as (socket_lock.rs)
 //! DIR/NAME.sock.state    its disk id and its holder (daemon/dedicated.rs)
 //! DIR/NAME.sock.served   the state of the volume that the device knows (served.rs)
-//! DIR/NAME.sock.changed  exists once a server has found the device outdated
+//! DIR/NAME.sock.changed  exists once a server was fenced, or has found the device outdated
 //! DIR/NAME.lock          locked by the supervisor
 //! DIR/NAME.json          the record, for `ls` and `unmap`
 //! DIR/NAME.log           log of supervisor and server
@@ -166,6 +166,7 @@ pub fn records(dir: &Path) -> Result<Vec<MappingRecord>> {
 ///
 /// ```text
 /// Mapped <── a connection dies, is replaced ──> Reconnecting
+///    ├── the volume is taken ──> Fenced ── the server exits ──> Outdated
 ///    └── the supervisor dies ──> Unattended ── map ──> Mapped        any ── the device is detached ──> Gone ── map or unmap ──> (nothing)
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -177,6 +178,8 @@ pub enum MappingState {
     Reconnecting,
     /// The supervisor is gone, so dead connections are not replaced. Run `map` again.
     Unattended,
+    /// The volume was taken from the running server, so all IO fails.
+    Fenced,
     /// The volume was taken or rolled back, so no server starts. IO waits for `unmap --force`.
     Outdated,
     /// The device is no longer attached to the volume.
@@ -184,10 +187,15 @@ pub enum MappingState {
 }
 
 impl MappingState {
-    fn of(record: &MappingRecord, is_attached: bool, is_kept: bool) -> Self {
+    /// `is_marked` says whether a server has set the change marker.
+    fn of(record: &MappingRecord, is_attached: bool, is_kept: bool, is_marked: bool) -> Self {
         match (is_attached, is_kept) {
             (false, _) => Self::Gone,
+            (true, _) if is_marked && record.server_pid.is_none() => Self::Outdated,
+            // This comes before `Fenced`, because only a supervisor records that the server has
+            // exited, and the CSI plugin starts one only for an unattended mapping.
             (true, false) => Self::Unattended,
+            (true, true) if is_marked => Self::Fenced,
             (true, true) if record.live < record.connections => Self::Reconnecting,
             (true, true) => Self::Mapped,
         }
@@ -199,6 +207,7 @@ impl MappingState {
             Self::Mapped => "mapped",
             Self::Reconnecting => "reconnecting",
             Self::Unattended => "unattended",
+            Self::Fenced => "fenced",
             Self::Outdated => "outdated",
             Self::Gone => "gone",
         }
@@ -239,11 +248,8 @@ fn line(dir: &Path, record: MappingRecord) -> MappingRow {
     let is_attached = record.is_attached();
     let supervisor = child::find_supervisor(record.supervisor_pid, &record.volume);
     let served = ServedRecord::beside(&MappingFiles::of(dir, &record.volume).socket());
-    let state = if is_attached && record.server_pid.is_none() && served.marker.exists() {
-        MappingState::Outdated
-    } else {
-        MappingState::of(&record, is_attached, supervisor.is_some())
-    };
+    let state =
+        MappingState::of(&record, is_attached, supervisor.is_some(), served.marker.exists());
     MappingRow {
         device: device_path(record.index),
         disk: record.disk,
@@ -328,24 +334,28 @@ mod tests {
             supervisor_pid: 1,
             server_pid: Some(2),
         };
-        assert_eq!(MappingState::of(&record(4), true, true), MappingState::Mapped);
-        assert_eq!(MappingState::of(&record(3), true, true), MappingState::Reconnecting);
-        assert_eq!(MappingState::of(&record(4), true, false), MappingState::Unattended);
-        assert_eq!(MappingState::of(&record(4), false, true), MappingState::Gone);
-        let words = [
+        assert_eq!(MappingState::of(&record(4), true, true, false), MappingState::Mapped);
+        assert_eq!(MappingState::of(&record(3), true, true, false), MappingState::Reconnecting);
+        assert_eq!(MappingState::of(&record(4), true, true, true), MappingState::Fenced);
+        let no_server = MappingRecord { server_pid: None, ..record(0) };
+        assert_eq!(MappingState::of(&no_server, true, true, true), MappingState::Outdated);
+        for is_marked in [false, true] {
+            assert_eq!(
+                MappingState::of(&record(4), true, false, is_marked),
+                MappingState::Unattended
+            );
+            assert_eq!(MappingState::of(&record(4), false, true, is_marked), MappingState::Gone);
+        }
+        let states = [
             MappingState::Mapped,
             MappingState::Reconnecting,
             MappingState::Unattended,
+            MappingState::Fenced,
+            MappingState::Outdated,
             MappingState::Gone,
-        ]
-        .map(MappingState::word);
-        let json = [
-            MappingState::Mapped,
-            MappingState::Reconnecting,
-            MappingState::Unattended,
-            MappingState::Gone,
-        ]
-        .map(|s| serde_json::json!(s));
+        ];
+        let words = states.map(MappingState::word);
+        let json = states.map(|s| serde_json::json!(s));
         assert_eq!(
             json.map(|word| word.as_str().unwrap_or_default().to_owned()),
             words.map(str::to_owned)

@@ -485,6 +485,27 @@ fn a_mapping_that_never_got_its_device_holds_nothing() -> Result<()> {
 
 #[test]
 #[ignore = "system test"]
+fn the_server_of_a_mapping_records_that_its_volume_was_stolen() -> Result<()> {
+    let cluster = start("gd-stolen")?;
+    let old = NbdServer::start(&cluster, "gd-stolen-old", &["nbd", "--mapped"])?;
+    // `ogee volume mapped` reads this file.
+    let marker = cluster.path("gd-stolen-old.nbd.changed");
+    Client::connect(&cluster.path("gd-stolen-old.nbd"))?.write(1)?;
+    ensure!(!marker.exists(), "a healthy mapping has the marker");
+
+    // A server that gets the volume removes a marker that no longer applies.
+    let leftover = cluster.path("gd-stolen-new.nbd.changed");
+    std::fs::write(&leftover, "")?;
+    let new = NbdServer::start(&cluster, "gd-stolen-new", &["nbd", "--mapped", "--steal"])?;
+    wait::for_value("the old server's marker", || Ok(marker.exists().then_some(())))?;
+    ensure!(!leftover.exists(), "the new server has kept an old marker");
+    old.kill();
+    new.stop()?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
 fn the_volume_of_a_dead_mapping_passes_to_its_host_but_not_to_a_clone() -> Result<()> {
     let cluster = start("gd-clone")?;
     NbdServer::start(&cluster, "gd-clone-dead", &["nbd", "--mapped"])?.kill();
