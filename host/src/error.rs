@@ -157,6 +157,12 @@ pub enum HostError {
          outdated; drop them: ogee volume unmap {name} --force, then unmount and map again"
     )]
     OutdatedDevice { name: VolumeRef },
+    #[error(
+        "open {name}: {}; unmap it there or stop that client first; to take the volume by force, \
+         so that all IO fails there: ogee volume map {name} --steal",
+        describe(.error)
+    )]
+    MapAttachedElsewhere { name: VolumeRef, error: Box<MdsCallError> },
     #[error("already mapped on /dev/nbd{0}")]
     MappedAlready(u32),
     #[error(
@@ -203,6 +209,7 @@ impl HostError {
             },
             Self::Mds { error, .. }
             | Self::ListSnapshots { error, .. }
+            | Self::MapAttachedElsewhere { error, .. }
             | Self::AttachedElsewhere { error, .. } => advice(error.kind, error.is_tls_failure).0,
             Self::End { why, .. }
             | Self::GuestMustStop { why, .. }
@@ -259,6 +266,7 @@ impl HostError {
         match self {
             Self::Mds { error, .. }
             | Self::ListSnapshots { error, .. }
+            | Self::MapAttachedElsewhere { error, .. }
             | Self::AttachedElsewhere { error, .. } => Some(error.kind.as_str()),
             Self::NeedsKey(_) => Some(ogee_proto::MdsErrorKind::NeedsKey.as_str()),
             Self::Relayed { reason, .. } => *reason,

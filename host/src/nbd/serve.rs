@@ -290,15 +290,20 @@ impl Exports<'_> {
     }
 
     fn with_advice(&self, error: HostError) -> HostError {
-        match (&error, self.config.record()) {
+        match (error, self.config.record()) {
             (HostError::ChangedSinceServed { .. }, Some(record)) => {
                 // Ignore a failure: only `ogee volume mapped` reads the marker, and the next server
                 // tries again.
                 let _ = std::fs::write(record.marker, "");
                 HostError::OutdatedDevice { name: self.config.volumes[0].clone() }
             }
-            (HostError::ChangedSinceServed { .. }, None) => self.files.clients_end_first(error),
-            _ => error,
+            (error @ HostError::ChangedSinceServed { .. }, None) => {
+                self.files.clients_end_first(error)
+            }
+            (HostError::AttachedElsewhere { name, error }, Some(_)) => {
+                HostError::MapAttachedElsewhere { name, error }
+            }
+            (error, _) => error,
         }
     }
 

@@ -506,6 +506,23 @@ fn the_server_of_a_mapping_records_that_its_volume_was_stolen() -> Result<()> {
 
 #[test]
 #[ignore = "system test"]
+fn a_refused_mapping_gets_advice_about_mappings() -> Result<()> {
+    let cluster = start("gd-advice")?;
+    let other = NbdServer::start(&cluster, "gd-advice-other", &["nbd"])?;
+    let socket = format!("--socket={}", cluster.path("refused.nbd").display());
+    // `ogee volume map` starts this server, and relays its error.
+    let said = cluster.refused(&["daemon", "nbd", "nbd", "--mapped", &socket])?;
+    ensure!(said.contains(": ogee volume map nbd --steal"), "{said}");
+    ensure!(!said.contains("guest") && !said.contains("--incoming"), "{said}");
+    // A server for a guest still gets the advice about guests.
+    let said = cluster.refused(&["daemon", "nbd", "nbd", &socket])?;
+    ensure!(said.contains("--incoming") && !said.contains("volume map"), "{said}");
+    other.stop()?;
+    cluster.shut_down()
+}
+
+#[test]
+#[ignore = "system test"]
 fn the_volume_of_a_dead_mapping_passes_to_its_host_but_not_to_a_clone() -> Result<()> {
     let cluster = start("gd-clone")?;
     NbdServer::start(&cluster, "gd-clone-dead", &["nbd", "--mapped"])?.kill();
