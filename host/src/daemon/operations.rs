@@ -129,8 +129,8 @@ impl Daemon {
     pub(super) async fn answer(&self, request: Request) -> Reply {
         let done = match request {
             Request::Attach(attach) => {
-                // Fill in the placeholder `VOLUME` in the MDS's advice, because a libvirt user
-                // never named the volume and may not know it.
+                // Some refusals of the MDS have the placeholder `VOLUME` in their advice. Fill it
+                // in, because a libvirt user never named the volume and may not know it.
                 let volume = format!(" {}", attach.spec.disk.selector().path);
                 self.attach(attach).await.map_err(|refusal| ControlRefusal {
                     message: refusal.message.replace(" VOLUME", &volume),

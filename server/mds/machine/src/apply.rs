@@ -72,7 +72,7 @@ fn run_and_account(tx: &mut Tx<'_>, envelope: &Envelope) -> Step {
     let outcome = run(tx, &envelope.command, tenant, envelope.now_unix_ms)?;
     if let (CommandOutcome::Attached(grant), Some(caller)) = (&outcome, &envelope.caller) {
         if !caller.role.is_trusted() && pool_moves::is_target(tx, grant.volume.id)? {
-            return Err(access::out_of_scope(caller).into());
+            return Err(access::out_of_scope(caller, None).into());
         }
         access::commands::note_writer(tx, grant.volume.id, caller)?;
     }

@@ -46,6 +46,15 @@ pub(crate) struct ScopeCheck<'a> {
 impl ScopeCheck<'_> {
     /// Requires `test` to pass, unless the principal has access to all volumes.
     fn require(&self, test: impl FnOnce(&Tx<'_>) -> Step<bool>) -> Result<()> {
+        self.require_for(None, test)
+    }
+
+    /// Like [`Self::require`]. `path` is the volume as the request names it, for the advice.
+    fn require_for(
+        &self,
+        path: Option<&str>,
+        test: impl FnOnce(&Tx<'_>) -> Step<bool>,
+    ) -> Result<()> {
         if self.who.scope == Scope::All {
             return Ok(());
         }
@@ -59,7 +68,7 @@ impl ScopeCheck<'_> {
                     format!("belongs to a tenant that does not exist: ogee tenant create {tenant}");
                 return Err(CommandRefusal::denied(self.who, &why).into());
             }
-            if test(tx)? { Ok(()) } else { Err(access::out_of_scope(self.who).into()) }
+            if test(tx)? { Ok(()) } else { Err(access::out_of_scope(self.who, path).into()) }
         })
     }
 
@@ -126,7 +135,7 @@ impl ScopeCheck<'_> {
     /// Checks a volume's path or `id:N`, or the path for a new volume.
     pub(crate) fn path(&self, path: &str) -> Result<()> {
         let path = names::path("path", path)?;
-        self.require(|tx| self.reaches(tx, &path))
+        self.require_for(Some(&path), |tx| self.reaches(tx, &path))
     }
 
     pub(crate) fn paths<'p>(&self, paths: impl IntoIterator<Item = &'p String>) -> Result<()> {
@@ -226,7 +235,7 @@ impl ScopeCheck<'_> {
     /// by the time the request runs.
     pub(crate) fn source(&self, path: &mut String, snapshot: &mut String) -> Result<()> {
         let normal = names::path("path", path)?;
-        self.require(|tx| {
+        self.require_for(Some(&normal), |tx| {
             if self.reaches(tx, &normal)? {
                 return Ok(true);
             }
@@ -263,7 +272,7 @@ impl ScopeCheck<'_> {
     /// Checks a volume that must be the principal's own, or have a shared snapshot.
     pub(crate) fn sharing(&self, path: &str) -> Result<()> {
         let path = names::path("path", path)?;
-        self.require(|tx| {
+        self.require_for(Some(&path), |tx| {
             if self.reaches(tx, &path)? {
                 return Ok(true);
             }

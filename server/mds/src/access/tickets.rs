@@ -81,7 +81,7 @@ impl Tickets {
                 && !reads_shared
                 && !access::reaches(tx, holder, ticket.volume)?
             {
-                return Err(access::out_of_scope(holder).into());
+                return Err(access::out_of_scope(holder, None).into());
             }
             if let CopyUpRight::Allowed(layer) = ticket.copy_up
                 && !tx.has::<BackupRow>(&layer)?

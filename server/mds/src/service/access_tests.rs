@@ -354,10 +354,9 @@ async fn cell(
         } else {
             letters += &sample.folder[..1];
         }
-        assert!(
-            !is_limited || !format!("{answer:?}").contains("foreign"),
-            "{caller}: {call}: {answer:?}"
-        );
+        // A refusal's advice may repeat the path from the request.
+        let told = format!("{answer:?}").replace(&format!("volume assign {} ", sample.path), "");
+        assert!(!is_limited || !told.contains("foreign"), "{caller}: {call}: {answer:?}");
     }
     letters.replace("ofs", "yes")
 }
@@ -545,6 +544,26 @@ async fn a_tenant_does_not_get_the_tasks_of_an_earlier_one_of_its_name() {
     assert!(is_denied(&s.stat_service_task(from(who, m::ServiceTaskRequest { id: 1 })).await));
     let listed = s.list_service_tasks(from(who, Default::default())).await.unwrap().into_inner();
     assert_eq!(Vec::from_iter(listed.tasks.iter().map(|task| task.id)), [2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_is_told_to_assign_the_volume_that_it_named_whether_or_not_that_exists() {
+    let s = service();
+    let id = id_text(three_tenants().row("foreign/v").0.0);
+    for path in ["foreign/v", "foreign/missing", "missing/v", id.as_str()] {
+        let stat = m::StatVolumeRequest { path: path.into() };
+        let space = m::GetSpaceRequest { path: path.into() };
+        let attach = m::AttachVolumeRequest { path: path.into(), client: 1, ..Default::default() };
+        let wanted = format!("host:x reaches only assigned volumes: ogee volume assign {path} x");
+        for refusal in [
+            s.stat_volume(from("host:x", stat)).await.unwrap_err(),
+            s.get_space(from("host:x", space)).await.unwrap_err(),
+            s.attach_volume(from("host:x", attach)).await.unwrap_err(),
+        ] {
+            assert_eq!(refusal.code(), Code::PermissionDenied);
+            assert_eq!(refusal.message(), wanted);
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

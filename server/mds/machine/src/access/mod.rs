@@ -42,17 +42,21 @@ pub fn reaches(tx: &Tx<'_>, who: &Principal, volume: VolumeId) -> Step<bool> {
 }
 
 /// The refusal of a volume outside the scope. It does not say whether there is such a volume.
-pub fn out_of_scope(who: &Principal) -> CommandRefusal {
+///
+/// The advice repeats `path`, which must come from the request and never from the metadata, because
+/// the caller may not learn the volume's name. Without a path, it has the placeholder `VOLUME`.
+pub fn out_of_scope(who: &Principal, path: Option<&str>) -> CommandRefusal {
+    let path = path.unwrap_or("VOLUME");
     let why = match who.tenant() {
         Some(tenant) => format!("reaches only the volumes in {tenant}/, and shared snapshots"),
-        None => format!("reaches only assigned volumes: ogee volume assign VOLUME {}", who.name),
+        None => format!("reaches only assigned volumes: ogee volume assign {path} {}", who.name),
     };
     CommandRefusal::denied(who, &why)
 }
 
 /// Fails with `Denied`. Names and assignments may have changed since the call was checked.
 pub(crate) fn require_reach(tx: &Tx<'_>, who: &Principal, volume: VolumeId) -> Step<()> {
-    if reaches(tx, who, volume)? { Ok(()) } else { Err(out_of_scope(who).into()) }
+    if reaches(tx, who, volume)? { Ok(()) } else { Err(out_of_scope(who, None).into()) }
 }
 
 pub fn is_revoked(tx: &Tx<'_>, name: &str) -> Step<bool> {
