@@ -267,6 +267,8 @@ async fn set_up_with(
             &request.host,
         )?);
         restarts.extend(had_console.then(|| console::UNIT.to_owned()));
+    }
+    if has_console {
         units.push(console::UNIT.to_owned());
     }
     // Write the MDS's file last, so that an interrupted first setup is still treated as a first

@@ -279,6 +279,27 @@ fn setup_can_be_repeated() {
     );
 }
 
+/// `--start` enables the listed units, which `apt purge` may have disabled.
+#[test]
+fn a_later_setup_includes_the_console_unless_it_is_masked() {
+    let root = system_with_user();
+    let run = || {
+        let done = setup(root.path(), &["10.0.0.1", "--one-host"]);
+        assert!(done.status.success(), "{done:?}");
+        String::from_utf8_lossy(&done.stdout).into_owned()
+    };
+    run();
+    let again = run();
+    assert!(again.starts_with("the configuration is complete\n"), "{again}");
+    assert!(again.ends_with(" ogee-console\n") && !again.contains("restart"), "{again}");
+
+    let units = root.path().join("etc/systemd/system");
+    fs::create_dir_all(&units).expect("made");
+    std::os::unix::fs::symlink("/dev/null", units.join("ogee-console.service")).expect("masked");
+    let masked = run();
+    assert!(!masked.contains("ogee-console"), "{masked}");
+}
+
 #[test]
 fn a_disk_that_is_not_mounted_gets_no_chunkserver() {
     let root = system_with_user();
