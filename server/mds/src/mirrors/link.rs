@@ -46,6 +46,9 @@ pub(super) struct PeerLink {
     pub(super) received: usize,
     /// Some volume here is demoted, or is a secondary of the peer.
     pub(super) is_receiving: bool,
+    /// At the last inventory, demoting and resyncing by peer would have changed several volumes,
+    /// and only volumes that are primary at both sites.
+    pub(super) all_primaries_conflict: bool,
 }
 
 #[derive(Default)]
@@ -81,6 +84,7 @@ impl Default for PeerLink {
             unmirrored: vec![],
             received: 0,
             is_receiving: false,
+            all_primaries_conflict: false,
         }
     }
 }
@@ -366,6 +370,20 @@ impl PeerLink {
         (if is_silent { State::Late } else { state }, advice)
     }
 
+    /// Says where to run the `commands` that resolve a conflict between two primaries, and on which
+    /// volumes. `--peer` is advised only for this site, because the peer may have other primaries
+    /// that are not in conflict.
+    fn demotion_advice(&self, peer: &str, path: &str, commands: impl Fn(&str) -> String) -> String {
+        if !self.all_primaries_conflict {
+            return format!("at the site that should become secondary: {}", commands(path));
+        }
+        let commands = commands(&format!("--peer {peer}"));
+        format!(
+            "if this site should become secondary for all volumes: {commands}; if {peer} should, \
+             run there: ogee mirror status"
+        )
+    }
+
     /// The state and the advice for a mirror whose two sites disagree in a way that only an admin
     /// can resolve.
     fn conflict(
@@ -379,7 +397,6 @@ impl PeerLink {
         let here = self.is_written(id, row, entry) == Some(true);
         let there = entry.is_written;
         let resync = format!("ogee mirror resync {path}");
-        let demote = format!("ogee mirror demote {path}");
         let promote =
             format!("at the site that should be primary: ogee mirror promote --force {path}");
         let diverged = |place: &str| {
@@ -395,18 +412,16 @@ impl PeerLink {
             (MirrorRole::Secondary, Theirs::Secondary) => Some((State::NoPrimary, promote)),
             (MirrorRole::Secondary, _) | (_, Theirs::Secondary) => None,
             (MirrorRole::Primary, Theirs::Primary) if here && there => {
-                let text = format!(
-                    "both sites were written, and neither is overwritten; at the site that should \
-                     become secondary: {demote}, then: {resync}"
-                );
+                let advice = self.demotion_advice(peer, path, |what| {
+                    format!("ogee mirror demote {what}, then: ogee mirror resync {what}")
+                });
+                let text = format!("both sites were written, and neither is overwritten; {advice}");
                 Some((State::SplitBrain, text))
             }
             (MirrorRole::Primary, Theirs::Primary) => {
-                let text = format!(
-                    "it is also primary at {peer}; at the site that should become secondary: \
-                     {demote}"
-                );
-                Some((State::TwoPrimaries, text))
+                let advice =
+                    self.demotion_advice(peer, path, |what| format!("ogee mirror demote {what}"));
+                Some((State::TwoPrimaries, format!("it is also primary at {peer}; {advice}")))
             }
             _ if is_downstream(row, entry) => diverged("here").filter(|_| here),
             (MirrorRole::Demoted, _) if entry.generation == row.generation => {

@@ -391,12 +391,17 @@ impl MirrorViews {
         let mut summary = mds::MirrorSummary { peer: peer.name.clone(), ..Default::default() };
         let mut facts = MirrorFacts { peer: peer.name.clone(), ..Default::default() };
         let mut present = BTreeSet::new();
+        let mut primary_at_both = 0;
         for (volume, row) in self.all(&Selection::of_peer(id)).await? {
             tokio::task::consume_budget().await;
             let Some(mirror) = self.described(&peer, volume, &row)? else { continue };
             present.insert(row.disk);
             summary.secondaries += u32::from(row.is_secondary());
             summary.primaries += u32::from(!row.is_secondary());
+            primary_at_both += u32::from(matches!(
+                mirror.state(),
+                MirrorState::TwoPrimaries | MirrorState::SplitBrain
+            ));
             *summary.volumes_by_state.entry(mirror.state).or_default() += 1;
             let differs = mirror.verification.is_some_and(|found| found.differing_bytes > 0);
             if differs && mirror.state() != MirrorState::Ended {
@@ -416,6 +421,10 @@ impl MirrorViews {
             summary.lag_ms = summary.lag_ms.max(mirror.lag_ms);
         }
         self.with_link(id, |link| {
+            // A resync by peer would also overwrite the secondaries that are known to differ.
+            link.all_primaries_conflict = primary_at_both > 1
+                && primary_at_both == summary.primaries
+                && facts.differing.is_empty();
             let theirs = link.catalog.iter().flat_map(|catalog| &catalog.unmirrored);
             facts.unmirrored.extend(link.unmirrored.iter().map(|disk| disk.path.clone()));
             facts.unmirrored.extend(theirs.map(|disk| format!("{} at {}", disk.path, peer.name)));

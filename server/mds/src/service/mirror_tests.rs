@@ -487,6 +487,31 @@ async fn only_real_writes_make_a_split_brain_and_they_stay_as_a_snapshot() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_returned_site_is_advised_to_demote_by_peer_only_if_all_its_primaries_conflict() {
+    for (promoted, selection) in [("vms/db", "vms/db/x"), ("vms", "--peer other")] {
+        let (a, b) = sites(&["vms/db/x", "vms/db/y", "vms/web"]).await;
+        b.pull(&a).await;
+        b.act(Promote, promoted, true).await.unwrap();
+        a.is_written.set(true);
+        b.is_written.set(true);
+        for _ in 0..2 {
+            a.pull(&b).await;
+            b.pull(&a).await;
+        }
+        a.problems().await;
+        let detail = a.mirror("vms/db/x").await.detail;
+        let advice =
+            format!("ogee mirror demote {selection}, then: ogee mirror resync {selection}");
+        assert!(detail.contains(&advice), "{detail}");
+
+        // The other site may have been destroyed, so this one must keep its volumes.
+        pass(61).await;
+        let detail = a.mirror("vms/db/x").await.detail;
+        assert!(detail.contains("does not answer") && !detail.contains("demote"), "{detail}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_template_crosses_once_in_either_direction_and_goes_with_its_last_clone() {
     for golden in ["vms/golden", "images/golden"] {
         let (a, b) = sites(&["vms/first", golden]).await;
