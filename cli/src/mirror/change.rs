@@ -129,9 +129,9 @@ async fn wait(
             return Err(fail::unavailable(format!("timed out waiting for {what}")));
         }
         if explained.0 != what && explained.1.elapsed() >= EXPLAIN_AFTER {
-            // Remove the progress bar, so that the warning can use its line.
+            // Remove the progress bar, so that the note can use its line.
             bar = None;
-            context.out.warn(&format!("it waits for {what}"));
+            context.out.note(&format!("waiting for {what}"));
             explained = (what, clock::now());
         }
         let is_verify = action == MirrorAction::Verify;

@@ -188,6 +188,12 @@ fn a_sync_resumes_where_it_was_when_both_workers_were_killed() -> Result<()> {
     east.ok(&split("image import image late --format raw"))?;
     ogee(&east, "policy set dr --all")?;
     wait_for(&west, "late", 1, "state", "first-copy")?;
+    // A long copy is no fault, so the command explains its wait without a warning.
+    let sync = west.spawn(&split("mirror sync late"))?;
+    sync.wait_output("for a sync of late")?;
+    let said = sync.output()?;
+    ensure!(!said.contains("warning"), "{said}");
+    drop(sync);
     ensure!(mirror(&west, "promote --all --force").is_err(), "a skipped volume was no failure");
     assert_eq!(mirror(&west, "status disk")?[0]["role"], "primary");
     mirror(&west, "promote disk --force")?;
