@@ -361,13 +361,13 @@ impl MirrorChanges {
             return Err(unfit.pop().unwrap_or(nothing).into());
         }
         let names_absent = match request.action() {
-            MirrorAction::Promote => request.force,
+            MirrorAction::Promote => request.force || reply.waits_for.is_empty(),
             MirrorAction::Rehearse => true,
             MirrorAction::Sync => reply.waits_for.is_empty(),
             _ => false,
         };
         if names_absent {
-            reply.changes.extend(self.absent(&groups, &selection, request.action())?);
+            reply.changes.extend(self.absent(&groups, &selection, &request)?);
         }
         if let Some(change) = change.filter(|_| reply.waits_for.is_empty()) {
             reply.changes.extend(self.left_behind(&change, &groups, &selection).await?);
@@ -442,17 +442,21 @@ impl MirrorChanges {
     /// The volumes of the peers' last catalogs that have no live copy here.
     ///
     /// A catalog has no paths, so a volume whose first copy has not begun is known to be selected
-    /// only through its group or as part of a whole site. A promotion by folder or policy names it
-    /// anyway, because a failover must not leave a volume behind unnoticed.
+    /// only through its group or as part of a whole site. A forced promotion by folder or policy
+    /// names it anyway, because a failover must not leave a volume behind unnoticed. A planned
+    /// promotion names only the volumes in the trash, because it has waited for the first copies of
+    /// the demoted volumes; see [`Self::newcomer`].
     fn absent(
         &self,
         groups: &Groups,
         selection: &Selection,
-        action: MirrorAction,
+        request: &mds::ChangeMirrorsRequest,
     ) -> Result<Vec<mds::MirrorChange>> {
         let mut peers = Vec::from_iter(groups.keys().map(|(peer, _)| *peer));
         peers.dedup();
-        let names_doubtful = action == MirrorAction::Promote && !selection.is_by_name();
+        let is_promotion = request.action() == MirrorAction::Promote;
+        let is_planned = is_promotion && !request.force;
+        let names_doubtful = is_promotion && !selection.is_by_name();
         let mut absent = vec![];
         for peer in peers {
             let name = self.mirror_views.peer_facts(peer)?.name;
@@ -467,7 +471,9 @@ impl MirrorChanges {
                 }
                 let skipped = self.core.read(|tx| {
                     let Some((id, row)) = mirrors::by_disk(tx, peer, *disk)? else {
-                        return Ok(if is_meant {
+                        return Ok(if is_planned {
+                            None
+                        } else if is_meant {
                             Some("its first copy has not begun")
                         } else {
                             names_doubtful.then_some(

@@ -1083,6 +1083,25 @@ fn reasons(reply: m::ChangeMirrorsReply) -> Vec<String> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_planned_promotion_names_a_copy_in_the_trash_but_no_unrelated_new_volume() {
+    let (a, b) = sites(&["vms/db/x", "vms/db/y"]).await;
+    b.pull(&a).await;
+    a.act(Demote, "vms/db", false).await.unwrap();
+    b.pull(&a).await;
+    b.act(Promote, "vms/db/x", true).await.unwrap();
+    b.run(trash("vms/db/x")).await.unwrap();
+    a.create("vms/unrelated").await;
+    let since_unix_ms = b.act(Promote, "vms/db", false).await.unwrap().since_unix_ms;
+    b.plan(&a).await;
+    let selection = paths(&["vms/db"]);
+    let request =
+        message!(ChangeMirrorsRequest { action: Promote.into(), selection, since_unix_ms });
+    let reply = b.mds.mirror_changes.change_mirrors(None, request).await.unwrap();
+    assert_eq!(reply.waits_for, "");
+    assert_eq!(reasons(reply), ["", "it is in the trash here; see: ogee trash ls"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_forced_promotion_of_a_folder_names_a_volume_whose_first_copy_has_not_begun() {
     let (a, b) = sites(&["vms/x"]).await;
     b.pull(&a).await;
