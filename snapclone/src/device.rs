@@ -50,6 +50,7 @@ impl BackupDevice {
     }
 
     /// Takes the cause of the first failed read, which neither NBD nor [`IoErrorKind`] can convey.
+    /// Damage takes precedence over an earlier failure of another kind.
     pub fn take_failure(&self) -> Option<RepoError> {
         self.0.failure.lock().take()
     }
@@ -67,7 +68,10 @@ impl BackupDevice {
         let is_damage = error.kind == RepoErrorKind::Corrupt;
         let kind = if is_damage { IoErrorKind::Corrupt } else { IoErrorKind::TimedOut };
         let source = Some(error.to_string().into());
-        self.0.failure.lock().get_or_insert(error);
+        let mut failure = self.0.failure.lock();
+        if failure.as_ref().is_none_or(|first| is_damage && first.kind != RepoErrorKind::Corrupt) {
+            *failure = Some(error);
+        }
         IoError { kind, verb, offset, len, source }
     }
 }

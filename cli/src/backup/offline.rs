@@ -2,6 +2,7 @@
 
 use super::find::with_any_cluster;
 use super::repo_args::{ReadArgs, repo_failed};
+use crate::error::CliError;
 use crate::export::{Exported, ImageArgs};
 use crate::nbd::NbdTlsArgs;
 use crate::output::Progress;
@@ -17,7 +18,7 @@ use ogee_image::export::{ExportSource, find_target, shown, write_until};
 use ogee_nbd::Export;
 use ogee_network::net::Address;
 use ogee_os::signals::StopSignals;
-use ogee_snapclone::{BackupDevice, Index, RepoErrorKind, Repository};
+use ogee_snapclone::{BackupDevice, Index, RepoError, RepoErrorKind, Repository};
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -89,26 +90,39 @@ async fn write_image(context: &Context, args: &BackupExportArgs) -> Result<()> {
     match (written, device.take_failure()) {
         (Ok(written), _) => exported.report(context, written),
         (Err(_), Some(cause)) if cause.kind == RepoErrorKind::Corrupt => {
-            repo.mark_damaged(&index.key()).await;
-            if context.names_cluster()
-                && let Ok(mds) = context.mds()
-            {
-                repo.report_loss(&index.key(), &mds, &args.repo.repo).await;
-            }
-            Err(repo_failed(cause).followed_by(&index.damage_advice()))
+            Err(record_damage(context, &args.repo, &repo, &index, cause).await)
         }
         (Err(error), cause) => Err(cause.map_or(error, repo_failed)),
     }
 }
 
+/// Marks the backup as damaged, tells the cluster if there is one, and returns the user's error.
+async fn record_damage(
+    context: &Context,
+    args: &ReadArgs,
+    repo: &Repository,
+    index: &Index,
+    cause: RepoError,
+) -> CliError {
+    repo.mark_damaged(&index.key()).await;
+    if context.names_cluster()
+        && let Ok(mds) = context.mds()
+    {
+        repo.report_loss(&index.key(), &mds, &args.repo).await;
+    }
+    repo_failed(cause).followed_by(&index.damage_advice())
+}
+
 pub(super) async fn serve(context: &Context, args: BackupServeArgs) -> Result<()> {
-    let BackupServeArgs { backup, socket, socket_mode, socket_group, listen, tls, repo } = args;
-    let (repo, index) = repo.find_to_read(context, &backup).await?;
+    let BackupServeArgs { backup, socket, socket_mode, socket_group, listen, tls, repo: from } =
+        args;
+    let (repo, index) = from.find_to_read(context, &backup).await?;
+    let device = open(context, repo.clone(), &index).await?;
     let description = format!("backup {} of {}", index.id, index.volume);
     let export = Export {
         name: index.id.to_string(),
         description: description.clone(),
-        device: AnyDevice::new(open(context, repo, &index).await?),
+        device: AnyDevice::new(device.clone()),
         changed_since: vec![],
     };
     let ready = |uris: Vec<String>| {
@@ -122,5 +136,9 @@ pub(super) async fn serve(context: &Context, args: BackupServeArgs) -> Result<()
     };
     ogee_os::panics::abort_on_panic();
     let server = StandaloneServer { socket, socket_mode, socket_group, listen, tls: tls.options() };
-    server.run(export, ready).await.context(format!("serve {description} over NBD"))
+    let served = server.run(export, ready).await;
+    if let Some(cause) = device.take_failure().filter(|it| it.kind == RepoErrorKind::Corrupt) {
+        return Err(record_damage(context, &from, &repo, &index, cause).await);
+    }
+    served.context(format!("serve {description} over NBD"))
 }

@@ -56,7 +56,24 @@ fn backups_open_without_a_cluster() {
         assert!(said.contains(&format!("choose another: ogee backup ls --repo {repo} ")), "{said}");
         assert!(!cluster.path(name).exists());
     }
-    let listing = ogee(&["ls"]).output().expect("ran").stdout;
-    let listing = String::from_utf8_lossy(&listing);
-    assert!(listing.contains("damaged"), "{listing}");
+    let listing = || {
+        let listed = ogee(&["ls"]).output().expect("ran");
+        String::from_utf8_lossy(&listed.stdout).into_owned()
+    };
+    assert!(listing().contains("damaged"), "{}", listing());
+
+    // A server also marks the backup, when it stops.
+    let mut marks = vec![];
+    files(&cluster.path("repo/damaged"), &mut marks).expect("listed");
+    for mark in marks {
+        std::fs::remove_file(mark).expect("removed");
+    }
+    assert!(!listing().contains("damaged"), "{}", listing());
+    let server = Process::spawn(&mut serve, &cluster.path("serve-again.log")).expect("started");
+    server.wait_output("ready: ").expect("ready");
+    client("nbdcopy", &[&uri, &path("copy.raw")]).expect_err("a block is missing");
+    server.signal(Signal::TERM).expect("sent");
+    let (status, said) = server.wait_exit().expect("ended");
+    assert!(listing().contains("damaged"), "{}", listing());
+    assert!(status.code() == Some(1) && said.contains("choose another"), "{said}");
 }
