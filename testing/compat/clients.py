@@ -74,7 +74,7 @@ def qemu_img(chroot, uri):
 
 def nbd_client(chroot, uri):
     """The kernel's client; without the kernel's module only the list of exports."""
-    path = uri.split("socket=")[1]
+    export, path = uri.removeprefix("nbd+unix:///").split("?socket=")
     # It ends with an error whatever the server answers.
     listed = chroot.run(["nbd-client", "-l", "-unix", path], check=False).stdout
     if "nbd-client" not in listed.replace("nbd-client:", ""):
@@ -83,7 +83,7 @@ def nbd_client(chroot, uri):
         raise NotRun("only `nbd-client -l` was tried; the rest needs `modprobe nbd`")
     device = next(f"/dev/{x.name}" for x in sorted(Path("/sys/block").glob("nbd*"))
                   if not (x / "pid").exists())
-    chroot.run(["nbd-client", "-unix", path, "-N", "nbd-client", device])
+    chroot.run(["nbd-client", "-unix", path, "-N", export, device])
     try:
         chroot.run(["dd", f"if={IMAGE}", f"of={device}", "bs=1M", "oflag=direct"])
         chroot.run(["dd", f"if={device}", f"of={BACK}", "bs=1M", "iflag=direct"])
