@@ -196,7 +196,7 @@ class Vm:
         began = time.monotonic()
 
         def new_count():
-            space = self.rig.storage.ogee(f"volume show {self.name}-{disk}")["space"]
+            space = self.rig.storage.ogee(f"volume show {self.name}-{disk}").get("space")
             return space and space["counted_ms_ago"] < 1000 * (time.monotonic() - began - 1) and space
 
         return wait_for("a count of the space", new_count, pause=1)["volume_bytes"]
