@@ -9,7 +9,7 @@ from urllib.request import ProxyHandler, build_opener
 from harness.commands import run
 from harness.daemons import begin_faults
 from harness.waiting import say, wait_for
-from operations.installed import InstalledHost
+from operations.installed import CONFLICT, InstalledHost
 
 
 def disks(host):
@@ -47,7 +47,10 @@ def service_the_first_host(one, two, hypervisor):
     wait_for("the maintenance", lambda: one.attempt(f"{start} node1").returncode == 0, pause=1)
     listed = two.ogee("host ls")[0]
     assert not listed["leaders"] and not listed["leads_mds"], listed
-    two.refuses(f"{start} {two.ip}", "node1 is in maintenance")
+    second = two.attempt(f"{start} {two.ip}")
+    assert second.returncode == CONFLICT and len(second.stderr.splitlines()) == 2, second
+    warning, refusal = second.stderr.splitlines()
+    assert "waiting, because" in warning and "node1 is in maintenance" in refusal, second
     stop(one, "mds")
     assert one.ogee("volume ls") and hypervisor.ogee("admin mds ls"), "they find the later nodes"
     shutil.rmtree(one.root / "var/lib/ogee/mds")
