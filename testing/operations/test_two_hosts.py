@@ -196,7 +196,7 @@ def test_two_hosts_fail_over_after_one_of_them_and_the_arbiter_were_replaced(dea
     one, two, arbiter, hypervisor = (InstalledHost(number) for number in (1, 2, 3, 4))
     install(one, two, arbiter, hypervisor)
     guest = Guest(hypervisor, "vm1", 32 if deaths == 1 else 256)
-    # Only the long test restore has time for these.
+    # Only the suite two-hosts has time for these.
     if deaths > 1:
         the_stale_host_returns_alone(one, two, guest)
         the_hosts_lose_each_other(one, two, guest)
