@@ -1,6 +1,6 @@
 //! `ogee nvme`: exports over NVMe/TCP, and their gateways.
 //!
-//! Invariant: only `export`, `allow` and `connect-command` print secrets.
+//! Invariant: only `create`, `allow` and `connect-command` print secrets.
 
 use crate::output::{counted, date, fields, joined, or_dash, table};
 use crate::{Context, Result, names};
