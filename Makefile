@@ -131,6 +131,9 @@ test-system: ## real processes, mounts, guests and multi-host scenarios (root)
 test-all: ## every suite that has not passed on this code yet; takes many hours, and can be resumed
 	@$(SUITES) $@
 
+test-fresh: ## `make demo test test-system` as an ordinary user of a new Debian 13 (root)
+	@ONLY=fresh $(SUITES) test-all
+
 test-status: ## show which suites have passed on this code; compiles and installs nothing
 	@$(SUITES) status
 
