@@ -249,9 +249,12 @@ fn one(seed: u64, (profile, bug): (&'static str, Option<InjectedBug>)) -> Result
     let parent = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
     let root =
         tempfile::Builder::new().prefix("ogee-sim-").tempdir_in(parent).context("make a folder")?;
-    let path = root.path().to_owned();
+    // Daemons put paths into errors that the MDS stores, so the folder's random name would make two
+    // runs of a seed differ. This process runs only one seed, and can reach it by a fixed name.
+    std::env::set_current_dir(root.path()).context("enter the folder")?;
+    let path = std::path::Path::new("/proc/self/cwd");
     let thread = std::thread::Builder::new().name("sim".to_owned()).stack_size(64 << 20);
-    let thread = thread.spawn(move || simulate(Setup::new(seed, bug, &path), profile, filter))?;
+    let thread = thread.spawn(move || simulate(Setup::new(seed, bug, path), profile, filter))?;
     let result = thread.join().unwrap_or_else(|_| bail!("the simulation itself panicked"));
     if result.is_err() && std::env::var("OGEE_SIM_KEEP").is_ok() {
         println!("kept {}", root.keep().display());
