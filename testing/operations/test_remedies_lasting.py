@@ -301,9 +301,11 @@ def test_mirrors_differ_conflict_and_lack_a_disk():
     for site in (ogee, west):
         site("volume bench db --rw randwrite --number-ios 4")
     with problem("mirror-conflict", at=WEST), problem("mirror-conflict") as remedy:
-        wait_for("a split brain", lambda: "split-brain" in remedy.run("ogee mirror status"))
-        remedy.run_printed("ogee mirror demote db")
-        remedy.run_printed("ogee mirror resync db")
+        # The promotion has included log, so all of this site's primaries are in conflict.
+        resync = "ogee mirror resync --peer west"
+        wait_for("a split brain", lambda: resync in remedy.run("ogee mirror status"))
+        remedy.run_printed("ogee mirror demote --peer west")
+        remedy.run_printed(resync)
     ogee("mirror sync db")
     assert ogee("volume verify --sha256 db")["sha256"] == west("volume verify --sha256 db")["sha256"]
 
