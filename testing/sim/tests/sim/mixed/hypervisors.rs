@@ -86,6 +86,9 @@ struct Machine {
     boot: u64,
     memory: MonitorMemory,
     qemu: Option<Qemu>,
+    /// The QEMU that was running when the power failed. The monitor stops only at the cluster's
+    /// next step, and must see this guest until then, or it would report an orderly shutdown.
+    qemu_at_power_off: Option<Qemu>,
     /// How the daemon resumes its attach after a restart.
     holder: Option<AttachOptions>,
     requests: VecDeque<(DaemonRequest, oneshot::Sender<bool>)>,
@@ -138,12 +141,14 @@ impl Fleet {
 
     pub(super) fn power_on(&self, host: Host) {
         self.machine(host).boot = rng::nonzero_u64();
+        self.machine(host).qemu_at_power_off = None;
         self.control.order(&[host, daemon_of(host)], Order::Start);
     }
 
     pub(super) fn power_off(&self, host: Host) {
         let boot = self.machine(host).boot;
-        *self.machine(host) = Machine { boot, ..Machine::default() };
+        let qemu_at_power_off = self.machine(host).qemu;
+        *self.machine(host) = Machine { boot, qemu_at_power_off, ..Machine::default() };
         self.control.order(&[host, daemon_of(host)], Order::PowerOff);
     }
 
@@ -379,7 +384,8 @@ impl Hypervisor for SimulatedHypervisor {
     }
 
     fn guests(&self) -> Vec<LocalGuest> {
-        let found = self.fleet.machine(self.host).qemu.zip(self.fleet.volumes.get());
+        let machine = self.fleet.machine(self.host);
+        let found = machine.qemu.or(machine.qemu_at_power_off).zip(self.fleet.volumes.get());
         Vec::from_iter(found.map(|(qemu, (disk, state))| LocalGuest {
             uuid: owner().id,
             state_disk: state.to_string(),
