@@ -529,7 +529,7 @@ fn the_volume_of_a_dead_mapping_passes_to_its_host_but_not_to_a_clone() -> Resul
     // The clone has the same machine id. If it gets the volume, it serves until the timeout.
     let script = r#"hostname ogee-clone && exec timeout 30 "$@""#;
     let mut clone = tied("unshare");
-    clone.args(["--map-root-user", "--uts", "sh", "-c", script, "sh"]).arg(binary()?);
+    clone.args(["--uts", "sh", "-c", script, "sh"]).arg(binary()?);
     clone.args(["daemon", "nbd", "nbd", "--mapped", "--socket"]).arg(cluster.path("clone.nbd"));
     clone.envs(cluster.environment());
     let said = run(clone, "the clone").err().context("the clone is refused")?.to_string();
