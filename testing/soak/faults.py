@@ -10,12 +10,17 @@ import contextlib
 import signal
 import time
 from collections import namedtuple
+from functools import partial
 
 from harness.faults import dropped
 from soak.drives import LAYOUTS
 from soak.fleet import CONFLICT, POOLS, UNAVAILABLE
 
 REBUILD_SECONDS = 900
+# A scrub must advance by this many rows of 1 MiB in this time. Beside guests, it pauses for up to
+# 0.5 s after each row (BACKGROUND_REST_MAX), which takes a quarter of that time. The rest is for
+# the reads, and for other faults that delay the scrub or its reports.
+SCRUB_STEP_ROWS, SCRUB_STEP_SECONDS = 90, 180
 # Well below the 64 at which Ogee gives a disk up.
 BAD_SECTORS = 24
 # The exit code of timeout(1).
@@ -160,20 +165,39 @@ def hung_drive(_fleet, drive, _rng):
     drive.process.send_signal(signal.SIGCONT)
 
 
-def corrupted(fleet, disk, rng, unreadable):
-    """Guests may meet the damage first, and a scrub finds the rest. The last scrub checks that."""
-    def finished_scrub():
+def wait_for_scrub(fleet, disk, since_ms):
+    """Orders a scrub of the disk, and waits until one that began after `since_ms` has finished.
+
+    A scrub yields to guests, so its duration depends on the data and the machine. The test
+    therefore requires steady progress instead of setting one deadline.
+    """
+    def reached(rows):
         [it] = [it for it in fleet.admin("disk scrub status") if it["chunkserver"] == disk.id]
-        if it["state"] in ("done", "never") and it["started_unix_ms"] < began_ms:
+        if it["started_unix_ms"] >= since_ms:
+            return (it["state"] == "done" or it["done_rows"] >= rows) and it
+        if it["state"] in ("done", "never"):
             # Only the MDS leader knows of an order, and another fault may hit that.
             fleet.admin(f"disk scrub start {disk.id}")
-            return None
-        return it["state"] == "done" and it
+        return None
 
+    goal = SCRUB_STEP_ROWS
+    while True:
+        scrub = fleet.within(SCRUB_STEP_SECONDS, f"the scrub of {disk} to reach row {goal}",
+                             partial(reached, goal))
+        if scrub["state"] == "done":
+            return
+        # The total was counted at the start, and the load adds some rows meanwhile.
+        assert scrub["done_rows"] < 2 * scrub["total_rows"] + SCRUB_STEP_ROWS, (
+            f"the scrub of {disk} does not end: {scrub}")
+        goal = scrub["done_rows"] + SCRUB_STEP_ROWS
+
+
+def corrupted(fleet, disk, rng, unreadable):
+    """Guests may meet the damage first, and a scrub finds the rest. The last scrub checks that."""
     disk.corrupt(BAD_SECTORS, rng, unreadable)
     began_ms = 1000 * time.time()
     yield
-    fleet.within(REBUILD_SECONDS, f"the scrub of {disk}", finished_scrub)
+    wait_for_scrub(fleet, disk, began_ms)
     fleet.within(60, f"the list to show bad pages on {disk}",
                  lambda: fleet.listed(disk)["bad_pages"])
     disk.drive.set_unreadable([])
