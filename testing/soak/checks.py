@@ -20,6 +20,7 @@ USUAL = {"disk-slow", "link-full", "disk-nearly-full", "volumes-uncovered"}
 BAD_LINE = r"panicked at|Main process exited(?!.*status=9/KILL)|timed out\. Killing"
 # An empty block pool keeps twice its headroom of 8 MiB, in slabs of 4 MiB.
 EMPTY_POOL_BYTES = 32 * MIB
+SILENT_CLIENTS = "a group snapshot can bypass only one such client"
 # If the receiver of a rebuild has died, the sender holds its blocks for ten minutes.
 FREE_SECONDS = 660
 
@@ -80,11 +81,24 @@ class StatusWatch:
         self.wait_for(REPAIR_SECONDS, "all repairs to end, and status to be OK", is_whole)
         fleet.within(REPAIR_SECONDS, f"the tasks {tasks} to end", lambda: not tasks & open_tasks())
         forgive_disks(fleet)
-        failed = [it for it in fleet.admin("task ls") if it["state"] == "failed"]
-        assert not failed, f"a task has failed: {failed[0]}"
+        check_tasks(fleet)
         check_journals(fleet)
         # A new drive takes over the unit of a dead one.
         fleet.dead_units.clear()
+
+
+def check_tasks(fleet):
+    """No task may fail, except the backup of a VM in an episode that took a hypervisor away.
+
+    A group snapshot needs an answer from all its clients but one (docs/guide/limits.md).
+    """
+    for task in fleet.admin("task ls"):
+        if task["state"] != "failed" or task["task"] in fleet.excused_tasks:
+            continue
+        lacked_clients = task["kind"] == "group" and SILENT_CLIENTS in task["result"]
+        assert lacked_clients and fleet.has_lost_hypervisor, f"a task has failed: {task}"
+        fleet.excused_tasks.add(task["task"])
+    fleet.has_lost_hypervisor = False
 
 
 def forgive_disks(fleet):

@@ -310,6 +310,7 @@ def second_hypervisor(fleet):
 
 @fault(second_hypervisor)
 def crashed_hypervisor(fleet, host, _rng):
+    fleet.has_lost_hypervisor = True
     with fleet.guests.failing_over(host) as wait_for_restarts:
         host.power_off()
         wait_for_restarts()
@@ -319,6 +320,7 @@ def crashed_hypervisor(fleet, host, _rng):
 
 @fault(second_hypervisor)
 def isolated_hypervisor(fleet, host, _rng):
+    fleet.has_lost_hypervisor = True
     with fleet.guests.failing_over(host) as wait_for_restarts, dropped(host, ""):
         wait_for_restarts()
         yield

@@ -275,7 +275,8 @@ class Soak:
 
     def verdict(self):
         """Prints what has run, and fails the test if anything went wrong."""
-        counts = {**self.passed, **self.progress, "repeated commands": self.fleet.repeated_commands}
+        counts = {**self.passed, **self.progress, "repeated commands": self.fleet.repeated_commands,
+                  "backups of unreachable VMs": len(self.fleet.excused_tasks)}
         say(", ".join(f"{name} {count:,}" for name, count in sorted(counts.items())))
         growing = os.path.exists(self.recorder.path) and record.report(
             self.recorder.path, self.logs / "soak.svg")
