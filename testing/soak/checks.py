@@ -88,7 +88,7 @@ class StatusWatch:
 
 
 def check_tasks(fleet):
-    """No task may fail, except the backup of a VM in an episode that took a hypervisor away.
+    """No task may fail, except the backup of a VM in an episode that lost a hypervisor.
 
     A group snapshot needs an answer from all its clients but one (docs/guide/limits.md).
     """

@@ -18,8 +18,8 @@ from soak.fleet import CONFLICT, POOLS, UNAVAILABLE
 
 REBUILD_SECONDS = 900
 # A scrub must advance by this many rows of 1 MiB in this time. Beside guests, it pauses for up to
-# 0.5 s after each row (BACKGROUND_REST_MAX), which takes a quarter of that time. The rest is for
-# the reads, and for other faults that delay the scrub or its reports.
+# 0.5 s after each row (BACKGROUND_REST_MAX), so the pauses take at most 45 of the 180 seconds. The
+# remainder is for the reads, and for other faults that delay the scrub or its reports.
 SCRUB_STEP_ROWS, SCRUB_STEP_SECONDS = 90, 180
 # Well below the 64 at which Ogee gives a disk up.
 BAD_SECTORS = 24

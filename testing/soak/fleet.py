@@ -167,8 +167,8 @@ class Fleet:
         # `guests` is the Vms of guests.py, if the run has VMs.
         self.guests, self.repeated_commands = None, 0
         self.calm_since, self.dead_units = 0, set()
-        # Whether this episode has crashed or isolated a hypervisor, and the backups that failed
-        # for such a reason.
+        # Whether this episode has crashed or isolated a hypervisor, and the ids of the backup
+        # tasks whose failure checks.check_tasks() has accepted in such episodes.
         self.has_lost_hypervisor, self.excused_tasks = False, set()
         # Held to restart a daemon that is sampled.
         self.changing, self.upgrades = threading.Lock(), 0
