@@ -3,6 +3,7 @@
 import contextlib
 import re
 import time
+from functools import partial
 
 from harness import MIB, Failure
 from soak import record
@@ -23,6 +24,9 @@ EMPTY_POOL_BYTES = 32 * MIB
 SILENT_CLIENTS = "a group snapshot can bypass only one such client"
 # If the receiver of a rebuild has died, the sender holds its blocks for ten minutes.
 FREE_SECONDS = 660
+# A page becomes cold within 4 minutes, twice the pool's delay. The remainder is for compressing it,
+# and for the next measurement of disk usage.
+COMPRESS_SECONDS = 600
 
 
 class StatusWatch:
@@ -122,12 +126,28 @@ def scrub(fleet):
             assert not it["bad_pages"], f"the last scrub has found bad pages: {it}"
 
 
-def check_compression(fleet):
-    """Without this, a run would pass although no fault had met a compressed page."""
+def has_compressed_pages(disk):
+    """According to the chunkserver's last measurement of its disk usage."""
+    logical, stored = record.data_bytes(disk)
+    return stored < logical
+
+
+def is_pool_compressed(fleet):
+    """Whether every drive of the compressed pool holds some compressed pages."""
+    drives = [drive for drive in fleet.drives if drive.pool == COMPRESSED_POOL]
+    return all(any(map(has_compressed_pages, drive.disks)) for drive in drives)
+
+
+def wait_for_compression(fleet):
+    """After the loads have stopped, every chunkserver of the compressed pool must compress.
+
+    It need not have done so already. Its drive may be new, or the loads may have rewritten its
+    pages before they became cold.
+    """
     for disk in fleet.disks:
-        logical, stored = record.data_bytes(disk)
         if disk.pool == COMPRESSED_POOL:
-            assert stored < logical, f"{disk} has compressed none of its {logical} bytes"
+            fleet.within(COMPRESS_SECONDS, f"{disk} to compress some of its pages",
+                         partial(has_compressed_pages, disk))
 
 
 def delete_everything(fleet):

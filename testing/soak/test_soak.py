@@ -53,6 +53,8 @@ class Soak:
         self.progress, self.passed = {}, Counter()
         # What each thread does, and the faults of the moment.
         self.doing, self.faults = {}, []
+        # How many episodes began when every drive of the compressed pool had compressed pages.
+        self.compressed_episodes = 0
 
     def rng(self, name):
         return random.Random(f"{self.args.seed} {name}")
@@ -210,6 +212,8 @@ class Soak:
                     deck += [it for it in rng.sample(kinds, len(kinds)) if it not in deck]
                 work = [(kind.name, self.run_fault, kind, victim, self.rng(rng.random()))
                         for kind, victim in faults.draw(self.fleet, deck, rng)]
+                if work and checks.is_pool_compressed(self.fleet):
+                    self.compressed_episodes += 1
             if names := ", ".join(it[0] for it in work):
                 with self.fleet.disturbed():
                     for thread in [self.spawn(*it) for it in work]:
@@ -246,7 +250,7 @@ class Soak:
         self.begin("check all data")
         for machine in self.machines.values():
             say(machine.finish())
-        checks.check_compression(self.fleet)
+        checks.wait_for_compression(self.fleet)
         for tenant in self.tenants:
             tenant.audit()
             tenant.read_secondary()
@@ -276,7 +280,8 @@ class Soak:
     def verdict(self):
         """Prints what has run, and fails the test if anything went wrong."""
         counts = {**self.passed, **self.progress, "repeated commands": self.fleet.repeated_commands,
-                  "backups of unreachable VMs": len(self.fleet.excused_tasks)}
+                  "backups of unreachable VMs": len(self.fleet.excused_tasks),
+                  "episodes with compressed pages": self.compressed_episodes}
         say(", ".join(f"{name} {count:,}" for name, count in sorted(counts.items())))
         growing = os.path.exists(self.recorder.path) and record.report(
             self.recorder.path, self.logs / "soak.svg")
@@ -286,6 +291,8 @@ class Soak:
             pytest.fail("\n".join(self.failures if self.args.keep_going else self.failures[:1]),
                         pytrace=False)
         assert not (is_long and growing), f"still growing: {', '.join(growing)}"
+        if is_long and self.has("faults"):
+            assert self.compressed_episodes, "no fault has met compressed pages"
         say(("passed" if is_long else "passed, but too short to judge growth")
             + (f"; never ran: {', '.join(missing)}" if missing else ""))
 
