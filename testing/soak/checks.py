@@ -127,7 +127,7 @@ def scrub(fleet):
 
 
 def has_compressed_pages(disk):
-    """According to the chunkserver's last measurement of its disk usage."""
+    """Whether compression saved any space when the chunkserver last measured its disk usage."""
     logical, stored = record.data_bytes(disk)
     return stored < logical
 
@@ -139,10 +139,10 @@ def is_pool_compressed(fleet):
 
 
 def wait_for_compression(fleet):
-    """After the loads have stopped, every chunkserver of the compressed pool must compress.
+    """Waits until every chunkserver of the compressed pool holds some compressed pages.
 
-    It need not have done so already. Its drive may be new, or the loads may have rewritten its
-    pages before they became cold.
+    Call this after the loads have stopped. Until then, a correct chunkserver may hold none, because
+    its drive is new or because the loads rewrite its pages before they become cold.
     """
     for disk in fleet.disks:
         if disk.pool == COMPRESSED_POOL:
