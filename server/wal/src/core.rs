@@ -2,7 +2,8 @@
 //! never waits. The handles and the writer use it under one mutex. Invariants:
 //! - Records reach the disk in queue order. A group that writes bypassed data delays only its own
 //!   records, which stay in order.
-//! - A purge or truncation releases space only once its record is durable.
+//! - A purge, truncation or removal releases space only once its record is durable. This includes
+//!   the space of entries that were still queued when they were removed.
 //! - Segments are freed and reused oldest first, and only once the newest has a durable head.
 //! - An entry leaves the cache only when it is durable.
 //! - `logged` is each group's state as of the last encoded record, which a segment's head must
@@ -48,7 +49,7 @@ struct QueuedRecord {
 pub(super) struct Segment {
     pub(super) number: u64,
     pub(super) file: Arc<LogFile>,
-    /// The number of entries in this segment that have not been purged or truncated.
+    /// The number of entries in this segment whose purge, truncation or removal is not durable yet.
     pub(super) live: u64,
     /// Bytes that this segment's entries wrote outside the log, beyond those counted in
     /// [`Tail::outside`]. Trimming adds them to the segment's size. It is 0 after a restart.
@@ -456,28 +457,36 @@ impl WalCore {
                 "entries reach the disk in the order of their stamps"
             );
             flight.stamp = item.stamp;
+            let segment = self.segments.back_mut().expect("the tail is a segment");
+            assert_eq!(segment.number, location.segment, "only the last segment is written");
+            segment.live += 1;
             let slot = self.groups.get_mut(&item.group).and_then(|g| g.slot_mut(point.index));
-            // An entry that was truncated or purged while it was queued is written, but it is not
-            // live.
-            if let Some(slot) = slot.filter(|s| s.stamp == item.stamp) {
-                assert!(slot.location.is_none(), "an entry is written once");
-                slot.location = Some(location);
-                let bypassed = slot.len.saturating_sub(slot.stored) as u64;
-                let counted =
-                    if self.has_plenty_of_space { bypassed / BYPASSED_PER_BYTE } else { bypassed };
-                if let Some(tail) = &mut self.tail {
-                    tail.outside += counted;
-                }
-                if let Some(segment) = self.segments.back_mut() {
-                    assert_eq!(
-                        segment.number, location.segment,
-                        "only the last segment is written"
-                    );
-                    segment.live += 1;
-                    segment.excess += bypassed - counted;
-                }
+            let Some(slot) = slot.filter(|s| s.stamp == item.stamp) else {
+                return self.release_after_removal(item.group, location.segment);
+            };
+            assert!(slot.location.is_none(), "an entry is written once");
+            slot.location = Some(location);
+            let bypassed = slot.len.saturating_sub(slot.stored) as u64;
+            let counted =
+                if self.has_plenty_of_space { bypassed / BYPASSED_PER_BYTE } else { bypassed };
+            if let Some(tail) = &mut self.tail {
+                tail.outside += counted;
             }
+            segment.excess += bypassed - counted;
         }
+    }
+
+    /// Arranges the release of an entry that was removed while it was queued, and has now been
+    /// encoded into `segment`. The record that removes it is still queued, and a crash may lose
+    /// that record. Recovery would then need the entry, so its segment must not be reused yet.
+    ///
+    /// The release is attached to the group's last record, which cannot precede the removal.
+    fn release_after_removal(&mut self, group: u64, segment: u64) {
+        let last = match self.waiting.get_mut(&group) {
+            Some(waiting) => waiting.back_mut(),
+            None => self.queue.iter_mut().rfind(|item| item.group == group),
+        };
+        last.expect("a removal is queued after its entries").releases.push((segment, 1));
     }
 
     /// Finishes a durable batch: applies its releases, frees segments and returns its callbacks.

@@ -848,3 +848,21 @@ async fn when_durable_waits_only_for_entries_that_are_not() {
     is_late.await.expect("durable");
     assert_eq!(all(&wal, 1).await, entries);
 }
+
+#[tokio::test]
+async fn a_removal_that_waits_for_a_bypass_write_frees_no_segment_before_it_is_durable() {
+    let temp = temp();
+    let wal = open(temp.path()).await;
+    let written = put(&wal, 1, (0..6).map(|index| entry(index, 1, 30_000)).collect());
+    let (done, _) = completion();
+    let stamps = wal.append_held(1, vec![entry(6, 1, 100)], &[6], done).expect("append");
+    let mut removal = Box::pin(wal.remove_group(1));
+    assert!(removal.as_mut().now_or_never().is_none(), "it is queued behind the held entry");
+    written.wait("append").await.expect("durable");
+    let segments = || wal.shared().lock().segments.len();
+    assert_eq!(segments(), 3, "a crash now would bring the entries back");
+
+    wal.release_held(1, vec![(stamps[0], None)]);
+    removal.await.expect("removed");
+    assert_eq!(segments(), 1);
+}

@@ -238,7 +238,14 @@ async fn flush(wal: &Wal, history: &mut History) -> bool {
         history.states.pop();
         return false;
     }
-    rx.await.unwrap_or(false)
+    let is_durable = rx.await.unwrap_or(false);
+    if is_durable {
+        let core = wal.shared().lock();
+        let counted: u64 = core.segments.iter().map(|segment| segment.live).sum();
+        let live: usize = core.groups.values().map(|group| group.slots.len()).sum();
+        assert_eq!(counted, live as u64, "every removed entry has released its segment");
+    }
+    is_durable
 }
 
 async fn observe(wal: &Wal) -> State {
@@ -298,6 +305,21 @@ fn run(path: &Path, engine: LogEngine, mut ops: &[Op]) {
         });
         drop(runtime);
         ops = &ops[used..];
+    }
+}
+
+/// The entries fill several segments, and are removed before the first of them is written. If a
+/// segment were reused before that removal is durable, a crash would leave a hole in the log.
+#[test]
+fn entries_removed_while_queued_keep_their_segments_until_that_is_durable() {
+    let group = 1;
+    for removal in [Op::Purge { group, ahead: 20 }, Op::Truncate { group, keep: 0 }] {
+        for skip in 0..8 {
+            let append = Op::Append { group, sizes: vec![30_000; 12], new_term: false };
+            let ops = [Op::Tear { skip, bytes: 0 }, append, removal.clone(), Op::Flush];
+            let temp = tempfile::tempdir().expect("temp dir");
+            run(temp.path(), LogEngine::Blocking, &ops);
+        }
     }
 }
 
