@@ -629,7 +629,8 @@ mod tests {
 
         let temp = tempfile::tempdir().expect("temp dir");
         let file = cold(&DataDir::open(temp.path()).expect("open"), "a", 1);
-        file.write_at(&[1; PAGE], 0).expect("it is cached");
+        // Only a whole page of the kernel counts as cached, and that can have up to 64 KiB.
+        file.write_at(&vec![1; 64 << 10], 0).expect("it is cached");
         reads.read(aligned(1), vec![part(&file, 0, 0)], Batched).await.expect("read");
         assert_eq!(reads.route(&parts), Cached);
 

@@ -89,6 +89,10 @@ impl DataFile {
     }
 
     /// Whether the page cache holds the byte at `offset`. Also true if the kernel does not tell.
+    ///
+    /// If the kernel's pages are larger than the file system's blocks, this is false for a page
+    /// that holds only some written blocks (`findings/linux-mincore-partly-written-page.sh`). A
+    /// read may then use direct IO, which is slower but still sees those blocks.
     pub(crate) fn may_be_cached(&self, offset: u64) -> bool {
         let probe = self.probe.get_or_init(|| CacheProbe::new(&self.file, PROBED_BYTES));
         probe.as_ref().and_then(|probe| probe.is_cached(offset)).unwrap_or(true)
@@ -356,7 +360,6 @@ mod tests {
         assert!(!f.read_nowait(&mut buf, (16 << 20) - 100).expect("read"), "the file ends there");
         assert!(f.read_nowait(&mut buf, 8192).expect("read"), "a page just written is cached");
         assert_eq!(buf, [7; 4096]);
-        assert!(f.may_be_cached(8192) && !f.may_be_cached(32 << 20));
         f.punch_hole(8192, 8192).expect("punch");
         f.sync_data().expect("flush");
         assert_eq!(f.allocated_bytes().expect("stat"), 8192);
@@ -368,6 +371,15 @@ mod tests {
             f.read_at(&mut buf, 16 << 20).expect_err("beyond the end").kind(),
             DiskErrorKind::Corrupt
         );
+    }
+
+    #[test]
+    fn the_probe_finds_written_pages_and_no_others() {
+        let (_temp, f) = file(None);
+        // The write covers a whole page of any kernel, because a partly written one does not count.
+        f.write_at(&vec![7; 64 << 10], 64 << 10).expect("write");
+        let found = [0, 64 << 10, 124 << 10, 32 << 20].map(|offset| f.may_be_cached(offset));
+        assert_eq!(found, [false, true, true, false]);
     }
 
     /// The suite `arm64` runs this with 16 KiB pages and a read-ahead of 32 MiB.
