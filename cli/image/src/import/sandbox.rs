@@ -234,6 +234,10 @@ fn call_filter() -> std::result::Result<BpfProgram, BackendError> {
         (libc::SYS_fcntl, vec![argument(1, Ne, F_SETOWN)?, argument(1, Ne, F_SETOWN_EX)?]),
         // Allow it to access only its own resource limits.
         (libc::SYS_prlimit64, vec![argument(0, Eq, 0)?]),
+        // On arm64, glibc implements getpgrp with this call, and bash exits if that fails. The
+        // tests use bash to probe the sandbox. Allow it to ask only for its own process group.
+        #[cfg(target_arch = "aarch64")]
+        (libc::SYS_getpgid, vec![argument(0, Eq, 0)?]),
     ] {
         rules.entry(call).or_default().push(SeccompRule::new(conditions)?);
     }
