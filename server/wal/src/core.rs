@@ -462,7 +462,7 @@ impl WalCore {
             segment.live += 1;
             let slot = self.groups.get_mut(&item.group).and_then(|g| g.slot_mut(point.index));
             let Some(slot) = slot.filter(|s| s.stamp == item.stamp) else {
-                return self.release_after_removal(item.group, location.segment);
+                return self.release_after_removal(item.group, point.index, location.segment);
             };
             assert!(slot.location.is_none(), "an entry is written once");
             slot.location = Some(location);
@@ -479,14 +479,19 @@ impl WalCore {
     /// Arranges the release of an entry that was removed while it was queued, and has now been
     /// encoded into `segment`. The record that removes it is still queued, and a crash may lose
     /// that record. Recovery would then need the entry, so its segment must not be reused yet.
-    ///
-    /// The release is attached to the group's last record, which cannot precede the removal.
-    fn release_after_removal(&mut self, group: u64, segment: u64) {
-        let last = match self.waiting.get_mut(&group) {
-            Some(waiting) => waiting.back_mut(),
-            None => self.queue.iter_mut().rfind(|item| item.group == group),
+    fn release_after_removal(&mut self, group: u64, index: u64, segment: u64) {
+        let removes_entry = |record: &WalRecord| match record {
+            WalRecord::Purge(point) => point.index >= index,
+            WalRecord::TruncateFrom(from) => *from <= index,
+            WalRecord::Remove => true,
+            WalRecord::Entry { .. } | WalRecord::Vote(_) | WalRecord::State(_) => false,
         };
-        last.expect("a removal is queued after its entries").releases.push((segment, 1));
+        // Take the first such record. On a full disk, a later one may need this very segment in
+        // order to be written.
+        let waiting = self.waiting.get_mut(&group).into_iter().flatten();
+        let mut later = self.queue.iter_mut().chain(waiting);
+        let removal = later.find(|item| item.group == group && removes_entry(&item.record));
+        removal.expect("a removal is queued after its entries").releases.push((segment, 1));
     }
 
     /// Finishes a durable batch: applies its releases, frees segments and returns its callbacks.

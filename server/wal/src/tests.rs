@@ -866,3 +866,16 @@ async fn a_removal_that_waits_for_a_bypass_write_frees_no_segment_before_it_is_d
     removal.await.expect("removed");
     assert_eq!(segments(), 1);
 }
+
+#[tokio::test]
+async fn removed_entries_release_their_segments_without_waiting_for_later_records() {
+    let temp = temp();
+    let wal = open(temp.path()).await;
+    let _removed = put(&wal, 1, (0..6).map(|index| entry(index, 1, 30_000)).collect());
+    wal.truncate_from(1, 0).expect("truncate");
+    let replaced = put(&wal, 1, vec![entry(0, 2, 100)]);
+    let (done, _) = completion();
+    wal.append_held(1, vec![entry(1, 2, 100)], &[1], done).expect("append");
+    replaced.wait("append").await.expect("durable");
+    assert_eq!(wal.shared().lock().segments.len(), 1);
+}
