@@ -531,7 +531,7 @@ impl WalCore {
 
     /// Frees the oldest segments that have no live entries and no readers. The segment that is
     /// being written is never freed.
-    fn free_segments(&mut self) {
+    pub(super) fn free_segments(&mut self) {
         // Also check that nobody else holds the file. A reader may still be reading an entry that
         // has since been purged, and reusing the segment would overwrite it.
         let is_free = |s: &mut Segment| s.live == 0 && Arc::strong_count(&s.file) == 1;

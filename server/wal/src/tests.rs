@@ -879,3 +879,27 @@ async fn removed_entries_release_their_segments_without_waiting_for_later_record
     replaced.wait("append").await.expect("durable");
     assert_eq!(wal.shared().lock().segments.len(), 1);
 }
+
+#[tokio::test]
+async fn a_log_that_is_opened_on_a_full_disk_reuses_a_segment_without_live_entries() {
+    let temp = temp();
+    let wal = open(temp.path()).await;
+    put_durably(&wal, 1, (0..6).map(|index| entry(index, 1, 30_000)).collect()).await;
+    // Holding the oldest segment, as a reader would, keeps the log from reusing it.
+    let reader = Arc::clone(&wal.shared().lock().segments[0].file);
+    wal.purge(1, LogPoint { term: 1, index: 4 }).expect("purge");
+    wal.close().await.expect("close");
+    let tail = wal.shared().lock().segments.back().expect("a tail").number;
+    drop((wal, reader));
+    // This is the state after a crash that came before the next segment was prepared.
+    let prepared = temp.path().join("wal").join(segments::segment_name(tail + 1));
+    if prepared.exists() {
+        std::fs::remove_file(prepared).expect("remove");
+    }
+    let before = segment_files(temp.path()).len();
+
+    let full = WalOptions { free_bytes_min: Some(u64::MAX / 2), ..small() };
+    let wal = open_with(temp.path(), full, None).await.expect("open log");
+    assert_eq!(segment_files(temp.path()).len(), before, "no file was created");
+    assert_eq!(all(&wal, 1).await, [entry(5, 1, 30_000)]);
+}

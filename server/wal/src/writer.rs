@@ -387,8 +387,10 @@ fn prepare_blocking(segments: &SegmentDir, options: &WalOptions) -> Result<Recov
         segments.remove(recovered.next_number).map_err(|e| WalError::disk("remove segment", e))?;
     }
     if recovered.empty.is_none() {
-        let freed =
-            if segments.has_room(options) { None } else { recovered.core.freed.pop_front() };
+        if !segments.has_room(options) {
+            recovered.core.free_segments();
+        }
+        let freed = recovered.core.freed.pop_front();
         let made = segments.prepare(recovered.next_number, options.segment_bytes, freed);
         recovered.empty = Some(made.map_err(|e| WalError::disk("create segment", e))?);
     }
